@@ -154,8 +154,7 @@ pub(crate) fn differing_paths(
     key: &[u8],
     values: [&[u8]; 2],
 ) -> Option<Vec<String>> {
-    let configs = std::slice::from_ref(encryption);
-    let mut contents = values.map(|value| Content::decode(configs, key, value));
+    let mut contents = values.map(|value| Content::of(&encryption.object(key, value)));
     if !matches!(contents, [Content::Object(_), Content::Object(_)]) {
         return None;
     }
@@ -248,7 +247,7 @@ impl Differences {
         let Some(mut listed) = self.listed.remove(key) else { return };
         self.listed_bytes -= listed.memory_bytes;
 
-        let mut contents = states.map(|state| rules.content_of_state(state));
+        let mut contents = states.map(|state| rules.content_of_state(state, &rules.object(state)));
         if !rules.all_kinds {
             contents.iter_mut().for_each(Content::remove_bookkeeping);
         }

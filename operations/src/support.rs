@@ -7,7 +7,6 @@ pub(crate) mod fan_out;
 pub(crate) mod file_stamp;
 pub(crate) mod go_yaml;
 pub(crate) mod key_prefix;
-pub(crate) mod managed;
 pub(crate) mod memory;
 pub(crate) mod object_keys;
 pub(crate) mod peer_addresses;

@@ -4,7 +4,7 @@
 //! ```text
 //! choose ─▶ read_objects ─▶ (file) ─▶ preflight ─▶ receipt ─▶ carry_out ─▶ confirm
 //! ```
-//! `search` finds the deletions, the pure rules in `loss` pick one, and `caused` adds what a
+//! `search` finds the deletions, the pure rules in `findings` pick one, and `caused` adds what a
 //! selected object's deletion has caused.
 //!
 //! A write to etcd bypasses the API server's validation and allocators, and controllers react to
@@ -28,9 +28,11 @@ mod choice;
 mod confirm;
 mod cron_job;
 mod file;
+mod findings;
 mod identity;
 mod live;
 mod loss;
+mod names;
 mod options;
 mod plan;
 mod preflight;
@@ -47,9 +49,10 @@ mod undo;
 mod write;
 
 pub use adjustments::Adjustments;
-pub use choice::{Candidate, Choice, ChosenPoint, DeletionSearch};
+pub use choice::{Choice, ChosenPoint, DeletionSearch};
+pub use findings::Ambiguity;
 pub use identity::SourceIdentity;
-pub use loss::Doubt;
+pub use loss::Candidate;
 pub use options::Options;
 pub use plan::{PendingWrite, Plan};
 pub use receipt::{UndoTools, group_by_kind};
@@ -78,7 +81,7 @@ pub struct Objects {
     pub from: String,
     /// The requested objects and their dependencies.
     pub all: Vec<SavedObject>,
-    /// The revisions that are unreadable because of corruption.
+    /// The revisions that are unreadable because of corruption, and have none of the objects.
     pub unread: Vec<UnreadRevisions>,
     /// The requested names that match no key in the recovery point.
     pub not_found: Vec<String>,
@@ -89,7 +92,8 @@ pub struct Objects {
 impl Objects {
     /// Adds the objects of another recovery point. A requested object replaces a dependency.
     pub fn merge(&mut self, other: Self) {
-        let is_requested = |object: &SavedObject| object.inclusion_reason != InclusionReason::Dependency;
+        let is_requested =
+            |object: &SavedObject| object.inclusion_reason != InclusionReason::Dependency;
         let requested: HashSet<_> =
             other.all.iter().filter(|it| is_requested(it)).map(|it| it.key.clone()).collect();
         self.all.retain(|object| is_requested(object) || !requested.contains(&object.key));

@@ -186,6 +186,17 @@ pub enum Error {
         /// The size of the file in bytes.
         size: u64,
     },
+    /// Corrupt pages may have records that the caller needs.
+    #[error(
+        "the database is corrupt from revision {first} to {}",
+        last.map_or("the end".to_owned(), |last| last.to_string())
+    )]
+    Unread {
+        /// The first revision that may be incomplete.
+        first: Revision,
+        /// The last one, or `None` if the corruption reaches the end of the database.
+        last: Option<Revision>,
+    },
     /// The structural check found corruption.
     #[error("{}", summarize_findings(findings))]
     Damaged {
@@ -430,6 +441,7 @@ impl Diagnose for Error {
             }
             Self::Page { .. }
             | Self::Row { .. }
+            | Self::Unread { .. }
             | Self::Stream { .. }
             | Self::Digest { .. }
             | Self::Length { .. }

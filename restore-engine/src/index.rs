@@ -13,7 +13,7 @@ use prost::encoding::{decode_varint, encode_varint};
 use crate::format::bolt::meta;
 use crate::format::mvcc::{RowKey, key_of};
 use crate::kubernetes::{PREFIXES, Selector};
-use crate::scan::Rows;
+use crate::scan::{Rows, Unread};
 use crate::stream::leaves::KeyBucketLeafScanner;
 
 /// The maximum number of keys to look up. With more keys, a full scan is just as fast.
@@ -30,6 +30,8 @@ pub struct NewestRecords {
     pub records: BTreeMap<Vec<u8>, (RowKey, Vec<u8>)>,
     /// Whether the database has no other selected key.
     pub is_exhaustive: bool,
+    /// Whether the database has keys of Kubernetes.
+    pub has_objects: bool,
 }
 
 /// Builds the entries of a key index from the pages of a snapshot file.
@@ -78,14 +80,98 @@ impl IndexWriter {
     }
 }
 
+/// What a key index has of one record.
+struct Entry<'a> {
+    at: RowKey,
+    /// The key up to and including its last `/`.
+    prefix: &'a [u8],
+    name_hash: [u8; 3],
+}
+
+/// Decodes the entries of a key index, in order.
+#[derive(Debug, Default)]
+struct EntryReader {
+    /// The main revision of the previous entry. Each entry stores only the difference.
+    previous_revision: i64,
+}
+
+impl EntryReader {
+    /// Removes the first entry from `entries`. Returns `None` if it is malformed.
+    fn read<'a>(&mut self, entries: &mut &'a [u8]) -> Option<Entry<'a>> {
+        let revision_delta = decode_varint(entries).ok()?;
+        let sub_and_tombstone = decode_varint(entries).ok()?;
+        let prefix_len = decode_varint(entries).ok()?;
+        let (prefix, rest) = entries.split_at_checked(prefix_len.try_into().ok()?)?;
+        let (name_hash, rest) = rest.split_first_chunk()?;
+        *entries = rest;
+
+        self.previous_revision = self.previous_revision.wrapping_add(revision_delta.cast_signed());
+        let at = RowKey {
+            main: Revision(self.previous_revision),
+            sub: (sub_and_tombstone >> 1).cast_signed(),
+            tombstone: sub_and_tombstone & 1 == 1,
+        };
+        Some(Entry { at, prefix, name_hash: *name_hash })
+    }
+}
+
+impl Entry<'_> {
+    /// Returns `true` unless the record's key is known not to be selected.
+    fn may_match(&self, selector: &Selector) -> bool {
+        let matches_name = |name: &[u8]| selector.matches(&[self.prefix, name].concat());
+        // A selection that has this name, which no object can have, has every name.
+        if matches_name(b"\0") {
+            return true;
+        }
+
+        for selected in selector.names().chain(selector.namespace.as_deref().map(str::as_bytes)) {
+            let name = split_after_last_slash(selected).1;
+            if (selector.prefix || hash_key_name(name) == self.name_hash) && matches_name(name) {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+/// Checks with a key index that the unread records of a database belong to other keys than the
+/// selected ones.
+#[derive(Debug)]
+pub struct UnreadSearch<'a> {
+    selectors: &'a [Selector],
+    unread: &'a Unread,
+    reader: EntryReader,
+}
+
+impl<'a> UnreadSearch<'a> {
+    /// Creates a search for the keys that any of the `selectors` matches.
+    #[must_use]
+    pub fn new(selectors: &'a [Selector], unread: &'a Unread) -> Self {
+        Self { selectors, unread, reader: EntryReader::default() }
+    }
+
+    /// Searches the next index entries. Returns `None` if an unread record may be selected, or if
+    /// the entries are malformed.
+    pub fn push(&mut self, mut entries: &[u8]) -> Option<()> {
+        while !entries.is_empty() {
+            let entry = self.reader.read(&mut entries)?;
+            if self.unread.contains(entry.at.main)
+                && self.selectors.iter().any(|selector| entry.may_match(selector))
+            {
+                return None;
+            }
+        }
+        Some(())
+    }
+}
+
 /// Searches a key index for the records of the selected keys.
 #[derive(Debug)]
 pub struct IndexSearch<'a> {
     selector: &'a Selector,
     /// The hash and the text of each selected name, which is the part of a key after its last `/`.
     hashed_key_names: Vec<([u8; 3], &'a [u8])>,
-    /// The main revision of the previous entry. Each entry stores only the difference.
-    previous_revision: i64,
+    reader: EntryReader,
     /// Whether any entry has a prefix of Kubernetes.
     has_objects: bool,
     /// The newest records that may belong to each selected key.
@@ -104,7 +190,7 @@ impl<'a> IndexSearch<'a> {
         Self {
             selector,
             hashed_key_names: names,
-            previous_revision: 0,
+            reader: EntryReader::default(),
             has_objects: false,
             candidates: BTreeMap::new(),
         }
@@ -115,31 +201,19 @@ impl<'a> IndexSearch<'a> {
     /// Returns `None` if the entries are malformed or too many keys match.
     pub fn push(&mut self, mut entries: &[u8]) -> Option<()> {
         while !entries.is_empty() {
-            let mut read_varint = || decode_varint(&mut entries).ok();
-            let revision_delta = read_varint()?;
-            let sub_and_tombstone = read_varint()?;
-            let prefix_len = read_varint()?;
-            let (prefix, rest) = entries.split_at_checked(prefix_len.try_into().ok()?)?;
-            let (name_hash, rest) = rest.split_first_chunk()?;
-            entries = rest;
-            self.previous_revision =
-                self.previous_revision.wrapping_add(revision_delta.cast_signed());
+            let Entry { at, prefix, name_hash } = self.reader.read(&mut entries)?;
             self.has_objects =
                 self.has_objects || PREFIXES.iter().any(|it| prefix.starts_with(it.as_bytes()));
 
             let matching_keys = self
                 .hashed_key_names
                 .iter()
-                .filter(|(hash, _)| hash == name_hash)
+                .filter(|(hash, _)| *hash == name_hash)
                 .map(|(_, name)| [prefix, name].concat())
                 .filter(|key| self.selector.matches(key));
             for key in matching_keys {
                 let rows = self.candidates.entry(key).or_default();
-                rows.insert(RowKey {
-                    main: Revision(self.previous_revision),
-                    sub: (sub_and_tombstone >> 1).cast_signed(),
-                    tombstone: sub_and_tombstone & 1 == 1,
-                });
+                rows.insert(at);
                 if rows.len() > MAX_CANDIDATES_PER_KEY {
                     rows.pop_first();
                 }
@@ -178,7 +252,7 @@ impl<'a> IndexSearch<'a> {
                 None => {}
             }
         }
-        Some(NewestRecords { records, is_exhaustive })
+        Some(NewestRecords { records, is_exhaustive, has_objects: self.has_objects })
     }
 
     /// Returns `true` if the entries so far show that the database has no selected key.
@@ -203,4 +277,43 @@ fn split_after_last_slash(key: &[u8]) -> (&[u8], &[u8]) {
 fn hash_key_name(name: &[u8]) -> [u8; 3] {
     let [low_bytes @ .., _] = crc32c::crc32c(name).to_le_bytes();
     low_bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kubernetes::ObjectName;
+
+    #[test]
+    fn entry_may_match_exactly_the_selectors_that_could_have_its_key() {
+        let keys =
+            |key: &str, prefix| Selector { keys: vec![key.into()], prefix, ..Selector::default() };
+        let objects = |name: &str| Selector {
+            objects: ObjectName::parse(name).into_iter().collect(),
+            namespace: Some("shop".to_owned()),
+            ..Selector::default()
+        };
+        let cases = [
+            (keys("/app/a", false), "/app/a", true),
+            (keys("/app/a", false), "/app/b", false),
+            (keys("/app/a", false), "/web/a", false),
+            (keys("/ap", true), "/app/a", true),
+            (keys("/app/a", true), "/app/ab", true),
+            (keys("/app/a/", true), "/app/a", false),
+            (keys("/app/", true), "/web/a", false),
+            (objects(""), "/registry/namespaces/shop", true),
+            (objects(""), "/registry/namespaces/blog", false),
+            (objects(""), "/registry/secrets/shop/db", true),
+            (objects("secrets"), "/registry/secrets/shop/db", true),
+            (objects("secrets"), "/registry/secrets/blog/db", false),
+            (objects("secret/db"), "/registry/secrets/shop/db", true),
+            (objects("secret/db"), "/registry/secrets/shop/tls", false),
+        ];
+        for (selector, key, expected) in cases {
+            let (prefix, name) = split_after_last_slash(key.as_bytes());
+            let at = RowKey::put(Revision(2), 0);
+            let entry = Entry { at, prefix, name_hash: hash_key_name(name) };
+            assert_eq!(entry.may_match(&selector), expected, "{selector} {key}");
+        }
+    }
 }

@@ -4,6 +4,8 @@
 //! aggregated types have their API group before the resource, and a few resources use legacy names
 //! (FORMATS.md 7). A value is the object in a protobuf envelope, JSON or CBOR. It may be
 //! compressed, and then encrypted behind a prefix that names the provider and the encryption key.
+//!
+//! [`Object`] reads a value, and [`Role`] tells who writes the keys of a kind.
 
 use std::fmt;
 
@@ -23,6 +25,8 @@ mod labels;
 mod manifest;
 mod message;
 mod metadata;
+mod object;
+mod roles;
 mod selector;
 mod served;
 mod unreadable;
@@ -34,14 +38,16 @@ pub use compare::{
     VisitDifference, compare,
 };
 pub use compression::decompress;
-pub use decode::{DecodedObject, UnknownFields, decode};
-pub use key_rules::{PREFIXES, is_api_server_record, is_internal};
+pub use decode::{DecodedObject, UnknownFields};
+pub use key_rules::{PREFIXES, is_api_server_record};
 pub(crate) use key_rules::{api_server_lease_prefixes, is_api_server_lease_key};
 pub use kinds::{CRD_KEY_PREFIX, ObjectKind};
 pub use labels::{InvalidLabelSelector, LabelSelector};
 pub use manifest::{LAST_APPLIED_ANNOTATION, ManifestMetadata, to_manifest};
-pub use metadata::Metadata;
-pub use selector::{AmbiguousKind, ObjectName, Selector};
+pub use metadata::{Metadata, Owner};
+pub use object::Object;
+pub use roles::Role;
+pub use selector::{AmbiguousKind, InvalidNames, ObjectName, Selector};
 pub use unreadable::Unreadable;
 pub use value::{
     ENCRYPTED_PREFIX, Encoding, KMS_PROVIDERS, LOCAL_PROVIDERS, encoding, has_service,
@@ -106,6 +112,12 @@ impl<'a> ObjectKey<'a> {
     #[must_use]
     pub fn is_definition(&self) -> bool {
         (self.group, self.resource) == (Some("apiextensions.k8s.io"), "customresourcedefinitions")
+    }
+
+    /// Returns `true` for a namespace or a CRD, whose deletion deletes the objects in it.
+    #[must_use]
+    pub fn is_container(&self) -> bool {
+        self.is_namespace() || self.is_definition()
     }
 
     /// Returns the resource name with its API group if the key has one, such as `pods` or

@@ -15,7 +15,7 @@ use crate::format::bolt::Db;
 use crate::format::bolt::page::Node;
 use crate::format::facts::{self, ImageFacts};
 use crate::format::mvcc::{KeyValue, RowKey, key_of};
-use crate::kubernetes::{Metadata, PREFIXES};
+use crate::kubernetes::{Object, PREFIXES};
 
 /// The minimum number of records in a stored range, unless the whole database has fewer. A reader
 /// of a manifest must know all but one of them to test a guess at the last.
@@ -244,7 +244,8 @@ fn find_landmark(row_key: RowKey, message: &[u8]) -> Option<LeafFinding> {
 
     let prefix = key.strip_suffix(KUBE_SYSTEM_KEY)?;
     PREFIXES.iter().find(|known| known.as_bytes() == prefix)?;
-    let uid = Metadata::parse(KeyValue::parse(message)?.value).uid;
+    let record = KeyValue::parse(message)?;
+    let uid = Object::plain(record.key, record.value).metadata().uid.clone();
     // A UID has 36 characters. The limit bounds the memory for the copies on free pages.
     (1..=64).contains(&uid.len()).then(|| LeafFinding::KubeSystem(row_key.main, uid.into()))
 }

@@ -26,7 +26,7 @@ pub(crate) mod table;
 pub use hash::{KeySpace, hash_kv, hash_kv_before_bump, key_space, live_keys};
 pub use rows::{Row, VisitRow};
 pub(crate) use select::RepeatedRecord;
-pub use select::{Changes, Choose, Rows};
+pub use select::{Changes, Choose, Rows, Unread};
 
 /// A read-only view of a database's key space: its records in revision order, and its state at any
 /// revision that has not been compacted.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use etcdr_operations::archive::FoundPoint;
 use etcdr_operations::diff::{self, Detail, DiffRules, Differences};
+use etcdr_operations::get::Check;
 use etcdr_operations::lookup::{Locate, Reference, Source};
 use etcdr_operations::platform::LocalControlPlane;
 use etcdr_repository::SnapshotName;
@@ -98,9 +99,10 @@ async fn try_compare_with_latest_backup(
             detail: Detail::Names,
             encryption: encryption.into_iter().collect(),
         };
-        let restored = resolver.unchecked_keys(restored, &scratch::create_file_in_temp_dir).await?;
-        let newest = resolver.unchecked_keys(newest, &scratch::create_file_in_temp_dir).await?;
-        differences = diff::compare(&restored.source, &newest.source, &rules, &selection).await?;
+        let (new_file, notices) = (&scratch::create_file_in_temp_dir, &mut Vec::new());
+        let restored = resolver.open_keyspace(restored, Check::None, new_file, notices).await?;
+        let newest = resolver.open_keyspace(newest, Check::None, new_file, notices).await?;
+        differences = diff::compare(&restored, &newest, &rules, &selection).await?;
     }
     Ok(Comparison {
         newest_revision,

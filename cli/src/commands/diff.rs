@@ -4,9 +4,11 @@ use std::path::{Path, PathBuf};
 
 use etcdr_operations::diff::{self, ArchivedWrites, Detail, DiffRules, Differences, RevertGroup};
 use etcdr_operations::exit_code;
-use etcdr_operations::get::Keys;
-use etcdr_operations::lookup::keyspace::{self, find_saved_encryption_configs};
+use etcdr_operations::get::Check;
+use etcdr_operations::lookup::Reference;
+use etcdr_operations::lookup::keyspace::{self, Keyspace, find_saved_encryption_configs};
 use etcdr_operations::platform::LocalControlPlane;
+use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::report::DiffReport;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand};
@@ -90,7 +92,7 @@ impl Args {
 
         let [from, to] = self.open(global, [&self.from, to_name]).await?;
         let writes = ArchivedWrites::between(&to.global.settings, &from.value, &to.value);
-        let selector = keyspace::resolve_kinds([&from.value.source, &to.value.source], selector);
+        let selector = keyspace::resolve_kinds([&from.value, &to.value], selector);
         let mut rules = DiffRules {
             selector: selector.await.map_err(|error| flags.explain_ambiguous_name(error.into()))?,
             all_kinds: self.all_kinds,
@@ -148,7 +150,7 @@ impl Args {
         &self,
         global: &Global,
         names: [&str; 2],
-    ) -> Result<[ResolvedWithNotices<Keys>; 2]> {
+    ) -> Result<[ResolvedWithNotices<Keyspace>; 2]> {
         let lookup = RecoveryPointLookup::new(global, self.point);
         let parse = |name: &str| -> Result<_> {
             let reference = resolve::parse_backup_reference(global, Path::new(name))?;
@@ -158,8 +160,7 @@ impl Args {
         let (from, to) = (parse(names[0])?, parse(names[1])?);
 
         let new_file = &scratch::create_file_in_temp_dir;
-        let (from_keys, to_keys) =
-            lookup.resolver.pair_of_keys_in_place([&from, &to], new_file).await;
+        let (from_keys, to_keys) = lookup.resolver.pair_of_keyspaces([&from, &to], new_file).await;
         let from = lookup.report_resolution(&from, from_keys).await?;
         Ok([from, lookup.report_resolution(&to, to_keys).await?])
     }
@@ -169,12 +170,12 @@ impl Args {
     async fn compare(
         &self,
         global: &Global,
-        from: &Keys,
-        to: &Keys,
+        from: &Keyspace,
+        to: &Keyspace,
         rules: &mut DiffRules,
     ) -> Result<Differences> {
         let everything = Selection::default();
-        let differences = diff::compare(&from.source, &to.source, rules, &everything).await?;
+        let differences = diff::compare(from, to, rules, &everything).await?;
         if self.encryption_config.is_some() {
             return Ok(differences);
         }
@@ -189,11 +190,11 @@ impl Args {
         if rules.encryption.len() == known_count {
             return Ok(differences);
         }
-        Ok(diff::compare(&from.source, &to.source, rules, &everything).await?)
+        Ok(diff::compare(from, to, rules, &everything).await?)
     }
 
     /// Returns the command that previews the revert of a group.
-    fn revert(&self, from: &Keys, RevertGroup { namespace, names }: &RevertGroup) -> String {
+    fn revert(&self, from: &Keyspace, RevertGroup { namespace, names }: &RevertGroup) -> String {
         let mut flags = Vec::new();
         if let Some(namespace) = namespace {
             flags.extend(["-n".to_owned(), namespace.clone()]);
@@ -221,7 +222,7 @@ impl Args {
 
 /// Takes the objects that have changed since `to` out of the revert. Returns a note if it cannot.
 async fn exclude_changed_again(
-    to: &ResolvedWithNotices<Keys>,
+    to: &ResolvedWithNotices<Keyspace>,
     differences: &mut Differences,
     rules: &DiffRules,
 ) -> Option<Notice> {
@@ -230,11 +231,13 @@ async fn exclude_changed_again(
     } else {
         let resolver = RecoveryPointLookup::new(&to.global, PointFlags::default()).resolver;
         let exclude = async {
-            let newest = resolver.newest_keys(&scratch::create_file_in_temp_dir).await?;
+            let now = Reference::Name(SnapshotName::now());
+            let new_file = &scratch::create_file_in_temp_dir;
+            let newest = resolver.keyspace(&now, Check::FileChecksum, new_file).await.result?;
             if newest.label == to.value.label {
                 return Ok(());
             }
-            differences.exclude_changed_again(&newest.source, rules).await
+            differences.exclude_changed_again(&newest, rules).await
         };
         Box::pin(exclude).await.err()?.to_string()
     };

@@ -2,13 +2,15 @@
 
 use std::path::Path;
 
-use etcdr_operations::get::Keys;
-use etcdr_operations::lookup::keyspace::{KeyMatches, Values};
+use etcdr_operations::get::{Check, FoundKeys};
+use etcdr_operations::lookup::keyspace::{KeyMatches, Keyspace, Values};
 use etcdr_operations::platform::LocalControlPlane;
 use etcdr_operations::platform::layout::DATABASE;
 use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_repository::SnapshotName;
-use etcdr_restore_engine::kubernetes::{AmbiguousKind, LabelSelector, ObjectName, Selector};
+use etcdr_restore_engine::kubernetes::{
+    AmbiguousKind, InvalidNames, LabelSelector, ObjectName, Selector,
+};
 use etcdr_schemas::report::UnreadRevisions;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
 
@@ -30,7 +32,8 @@ pub(super) struct ObjectFlags {
     /// namespace]
     ///
     /// If no argument has a slash, the first is the kind and the others are names. Separate several
-    /// kinds with commas, as in `secrets,configmaps`. A name that is also a kind needs `KIND/NAME`.
+    /// kinds with commas, as in `secrets,configmaps`. A name that is also a kind needs `KIND/NAME`,
+    /// and so does every name beside an argument with a slash.
     ///
     /// If your argument exactly matches an etcd key and you pass neither `-n` nor `-A`, etcdr uses
     /// that key. You can also refer to a custom resource by its singular name or short name. etcdr
@@ -101,12 +104,25 @@ impl ObjectFlags {
         }
 
         let objects = match ObjectName::parse_arguments(words) {
-            Some(objects) if key_count == 0 => objects,
-            None if only_objects => {
+            _ if key_count > 0 => Vec::new(),
+            Ok(objects) => objects,
+            Err(InvalidNames::Mixed { meant })
+                if only_objects || words.iter().any(|word| has_built_in_kind(word)) =>
+            {
+                let command = CommandLine::current().with_last_arguments(words.len(), &meant);
+                let next = message![
+                    "Write each object as KIND/NAME, and join kinds with commas, as in ",
+                    command.into_command()
+                ];
+                let what = format!("cannot mix KIND NAME with KIND/NAME in: {}", words.join(" "));
+                return Err(CliError::usage(what, next));
+            }
+            Err(_) if only_objects => {
                 let what = format!("invalid object name in: {}", words.join(" "));
                 return Err(CliError::usage(what, "Specify objects as KIND or KIND/NAME."));
             }
-            _ => Vec::new(),
+            // The words can still be etcd keys.
+            Err(_) => Vec::new(),
         };
 
         let mut namespace = namespace.clone();
@@ -146,6 +162,10 @@ impl ObjectFlags {
     }
 }
 
+fn has_built_in_kind(word: &str) -> bool {
+    word.split(',').filter_map(ObjectName::parse).any(|object| object.is_built_in())
+}
+
 /// Returns `true` if an optional argument names a source, rather than the first object or key.
 pub(super) fn is_backup_source_argument(
     word: &str,
@@ -175,18 +195,20 @@ pub(super) async fn open_backup_keyspace(
     global: &Global,
     from: &str,
     flags: PointFlags,
-) -> Result<(Keys, ExitCode, Vec<Notice>)> {
+) -> Result<(Keyspace, ExitCode, Vec<Notice>)> {
     let reference = resolve::parse_backup_reference(global, Path::new(from))?;
     let lookup = RecoveryPointLookup::new(global, flags);
     lookup.require_repository(&reference)?;
 
-    let resolution = lookup.resolver.keys(&reference, &scratch::create_file_in_temp_dir).await;
+    let new_file = &scratch::create_file_in_temp_dir;
+    let resolution = lookup.resolver.keyspace(&reference, Check::All, new_file).await;
     let mut resolved = lookup.report_resolution(&reference, resolution).await?;
     if let Some(ids) = resolved.value.listed.take() {
         name_cache::record_snapshot_ids(&resolved.global, ids);
     }
 
-    let code = if resolved.value.is_corrupt { ExitCode::Damaged } else { resolved.exit_code() };
+    let code =
+        if resolved.value.has_corrupt_base { ExitCode::Damaged } else { resolved.exit_code() };
     Ok((resolved.value, code, resolved.notices))
 }
 
@@ -197,7 +219,7 @@ pub(super) async fn search_backup_keyspace(
     flags: PointFlags,
     selector: &Selector,
     values: Values,
-) -> Result<(KeyMatches, ExitCode)> {
+) -> Result<(FoundKeys, ExitCode)> {
     let reference = resolve::parse_backup_reference(global, Path::new(from))?;
     let lookup = RecoveryPointLookup::new(global, flags);
     lookup.require_repository(&reference)?;
@@ -205,12 +227,13 @@ pub(super) async fn search_backup_keyspace(
     let new_file = &scratch::create_file_in_temp_dir;
     let search = lookup.resolver.search_keys(&reference, selector, values, new_file);
     let mut resolved = lookup.report_resolution(&reference, Box::pin(search).await).await?;
-    if let Some(ids) = resolved.value.listed.take() {
+    if let Some(ids) = resolved.value.keyspace.listed.take() {
         name_cache::record_snapshot_ids(&resolved.global, ids);
     }
 
-    let code = if resolved.value.is_corrupt { ExitCode::Damaged } else { resolved.exit_code() };
-    Ok((resolved.value.matches, code))
+    let is_corrupt = resolved.value.keyspace.has_corrupt_base;
+    let code = if is_corrupt { ExitCode::Damaged } else { resolved.exit_code() };
+    Ok((resolved.value, code))
 }
 
 /// Warns about revision ranges that are unreadable because of corruption. Returns
@@ -229,8 +252,13 @@ pub(super) fn warn_about_unreadable_revisions(
     if unread.is_empty() { code } else { ExitCode::Damaged }
 }
 
-/// Returns the error for a search of the backup `from` that matched no key.
-pub(super) fn no_matching_keys_error(from: &str, search: &KeyMatches) -> CliError {
+/// Returns the error for a search of the backup `from` that matched no key, and that could not
+/// read the `unread` revisions.
+pub(super) fn no_matching_keys_error(
+    from: &str,
+    search: &KeyMatches,
+    unread: &[UnreadRevisions],
+) -> CliError {
     let what = match &search.selector {
         Selector { prefix: true, .. } => "no key with the prefix",
         Selector { keys, .. } if keys.is_empty() => "no object matching",
@@ -243,7 +271,7 @@ pub(super) fn no_matching_keys_error(from: &str, search: &KeyMatches) -> CliErro
          the existing keys, pass a shorter key with --prefix."
     ];
 
-    let scope = if search.unread.is_empty() { "" } else { "the readable part of " };
+    let scope = if unread.is_empty() { "" } else { "the readable part of " };
     CliError {
         what: format!(
             "{scope}{from} has {what} {}{}",
@@ -252,7 +280,7 @@ pub(super) fn no_matching_keys_error(from: &str, search: &KeyMatches) -> CliErro
         ),
         safe: "Nothing was written.".into(),
         next,
-        code: warn_about_unreadable_revisions(&search.unread, ExitCode::Failed),
+        code: warn_about_unreadable_revisions(unread, ExitCode::Failed),
     }
 }
 
@@ -312,6 +340,27 @@ pub(super) fn read_encryption_config(path: Option<&Path>) -> Result<EncryptionCo
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mixed_forms_select_no_object() {
+        // The arguments, the namespace, and whether they are accepted as etcd keys.
+        let cases = [
+            ("secret db cm/x", None, false),
+            ("widgets a mice/x", Some("shop"), false),
+            ("left right app/x", None, true),
+        ];
+        for (line, namespace, is_accepted) in cases {
+            let flags = ObjectFlags {
+                objects: line.split(' ').map(str::to_owned).collect(),
+                namespace: namespace.map(str::to_owned),
+                all_namespaces: false,
+                labels: None,
+                prefix: false,
+            };
+            let objects = flags.to_key_selector().ok().map(|selector| selector.objects);
+            assert_eq!(objects, is_accepted.then(Vec::new), "{line}");
+        }
+    }
 
     #[test]
     fn the_first_argument_is_a_source_or_an_object() {

@@ -55,7 +55,7 @@ const OTHER_CLUSTER_FLAG: &str = "--allow-other-cluster";
 /// - 1: The recovery point has none of the objects; the receipt cannot be stored; etcd rejected a
 ///   write; or the writes would fill its quota.
 ///
-/// - 2: A name is ambiguous, or the target is unrelated to the backup.
+/// - 2: A name is ambiguous.
 ///
 /// - 3: Nothing is missing; an object is blocked, was deleted again or has a warning; a name was
 ///   not found; or the target may be a different cluster.
@@ -65,10 +65,11 @@ const OTHER_CLUSTER_FLAG: &str = "--allow-other-cluster";
 /// - 12: Values are encrypted with a key that the API server may not have, or the `--from` input
 ///   cannot be decrypted.
 ///
-/// - 20: The `--from` input is truncated or corrupt; or the snapshot is corrupt, and only its
-///   readable part is used.
+/// - 20: The `--from` input is truncated or corrupt, or the snapshot is corrupt. The objects are
+///   written only if the corruption cannot affect them.
 ///
-/// - 21: You must choose a deletion with one of the printed commands.
+/// - 21: You must choose a deletion with one of the printed commands, or the target is unrelated to
+///   the backup.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr undelete configmap/prices -n shop
@@ -93,11 +94,11 @@ pub(super) struct Args {
     ///
     /// - A namespace, a kind or a prefix uses the last incident that left some of its objects
     ///   missing: one command's deletions, with all that they caused. If another incident did so in
-    ///   the day before, you must choose, unless the last one deleted a whole namespace, CRD or
-    ///   Helm release.
+    ///   the day before, you must choose, unless the last one deleted the namespaces or CRDs of all
+    ///   those objects.
     ///
-    /// - You must also confirm a point from before a restore or rollback, and a deletion of several
-    ///   objects that the change archive lacks.
+    /// - You must also confirm a point from before a restore, a rollback or a corrupt backup, and a
+    ///   deletion of several objects that the change archive lacks.
     ///
     /// The search reads at most 100 recovery points and a million deletions.
     #[arg(value_name = "NAME|FILE")]
@@ -162,9 +163,9 @@ pub(super) struct Args {
 
     /// Write into a cluster that is unrelated to the backup
     ///
-    /// A cluster is unrelated if its `kube-system` namespace has another UID, or if its history
-    /// lacks the oldest key that etcdr has sampled from the backup. That includes an etcd that
-    /// restarted without its data. A restore or rollback of the source does not need this flag.
+    /// A cluster is unrelated unless it shares its ID, a record or the UID of `kube-system` with the
+    /// backup. It is also unrelated if that UID differs, or if its history lacks the oldest key that
+    /// etcdr has sampled from the backup, as after a restart without its data.
     #[arg(long, conflicts_with_all = ["to", "undo"])]
     allow_other_cluster: bool,
 
@@ -304,8 +305,8 @@ impl Args {
         report.incidents = source.incidents();
         if self.yes {
             source.require_certain_choice()?;
-        } else if let Some(doubt) = source.doubt {
-            let text = format!("{}; --yes needs a choice", source::describe_doubt(doubt));
+        } else if let Some(ambiguity) = source.ambiguity {
+            let text = format!("{}; --yes needs a choice", source::describe_ambiguity(ambiguity));
             output::print_notice(&NoticeKind::UndeleteResolved.with(text).into_warning());
         }
 
@@ -333,7 +334,7 @@ impl Args {
         }
 
         let has_warnings = has_doubtful_target
-            || source.doubt.is_some()
+            || source.ambiguity.is_some()
             || plan.lost.is_empty()
             || report.has_warnings();
         let layout = Layout::new(global.wide);
@@ -403,8 +404,8 @@ fn undelete_rejected_error(
     match rejection {
         Rejection::UnrelatedCluster(target) => {
             let what = format!(
-                "cannot write to {}: that cluster is not the one that {from} was taken from, and \
-                 was not restored from it",
+                "cannot write to {}: nothing shows that this is the cluster that {from} was taken \
+                 from, or a restore of it",
                 target.endpoint
             );
             let command = pinned.cloned().unwrap_or_else(CommandLine::current);
@@ -414,7 +415,7 @@ fn undelete_rejected_error(
                 command.with_flag(OTHER_CLUSTER_FLAG).into_command(),
                 if pinned.is_some() { "" } else { " with the same input" }
             ];
-            CliError::usage(what, next)
+            CliError { what, safe, next, code: ExitCode::NotCovered }
         }
         Rejection::ForceWithoutNames => CliError::usage(
             "--force applies only to objects that you specify by name",

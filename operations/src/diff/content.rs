@@ -2,10 +2,8 @@
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-use etcdr_restore_engine::kubernetes::{ENCRYPTED_PREFIX, ObjectKey, UnknownFields, decode};
+use etcdr_restore_engine::kubernetes::{ENCRYPTED_PREFIX, Object, UnknownFields};
 use serde_json::Value;
-
-use crate::support::at_rest::EncryptionConfig;
 
 /// The metadata that the API server updates with other changes.
 const BOOKKEEPING_METADATA: [&str; 3] = ["managedFields", "resourceVersion", "generation"];
@@ -40,18 +38,18 @@ pub(super) enum Content {
 }
 
 impl Content {
-    pub(super) fn decode(encryption: &[EncryptionConfig], key: &[u8], value: &[u8]) -> Self {
-        let plaintext = EncryptionConfig::open_with_any(encryption, key, value);
+    pub(super) fn of(object: &Object<'_>) -> Self {
+        let plaintext = object.plaintext();
         if plaintext.starts_with(ENCRYPTED_PREFIX) {
-            return Self::Encrypted(value.to_vec());
+            return Self::Encrypted(plaintext.to_vec());
         }
 
         // An application's own JSON has no status or metadata to omit.
-        match decode(&plaintext, UnknownFields::Numbered) {
-            Some(object) if ObjectKey::parse(key).is_some() || object.json["kind"].is_string() => {
-                Self::Object(object.json)
+        match object.decode(UnknownFields::Numbered) {
+            Some(decoded) if object.name().is_some() || decoded.json["kind"].is_string() => {
+                Self::Object(decoded.json)
             }
-            _ => Self::Bytes(plaintext.into_owned()),
+            _ => Self::Bytes(plaintext.to_vec()),
         }
     }
 

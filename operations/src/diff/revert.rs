@@ -144,8 +144,8 @@ fn read_digests(
     };
 
     let mut digests = HashMap::new();
-    let unread = source.open_mvcc_records()?.select(&choose, &mut |(key, digest)| {
+    source.open_mvcc_records()?.select(&choose, &mut |(key, digest)| {
         digests.insert(key.clone(), digest);
     })?;
-    if unread.is_empty() { Ok(digests) } else { Err(EngineError::Damaged { findings: Vec::new() }) }
+    Ok(digests)
 }

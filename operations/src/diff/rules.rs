@@ -1,10 +1,11 @@
 //! Decides which keys a comparison reads, which it omits, and which values it may show.
 
-use etcdr_restore_engine::kubernetes::{ENCRYPTED_PREFIX, KeyState, ObjectKey, Selector};
+use etcdr_restore_engine::kubernetes::{
+    ENCRYPTED_PREFIX, KeyState, Object, ObjectKey, Role, Selector,
+};
 
 use super::content::Content;
 use super::fields::Visibility;
-use super::routine;
 use crate::support::at_rest::EncryptionConfig;
 
 /// The options of a comparison.
@@ -49,13 +50,17 @@ impl DiffRules {
         if ObjectKey::parse(key).is_none() {
             return self.selector.names_individually(key);
         }
-        self.selector.labels.is_some() || !(routine::is_routine_key(key) && self.omits_routine(key))
+        self.selector.labels.is_some() || !(Role::of(key).is_noise() && self.omits_routine(key))
     }
 
-    /// Returns what is compared of a key's version.
-    pub(super) fn content_of_state(&self, state: &KeyState) -> Content {
+    pub(super) fn object<'a>(&'a self, state: &'a KeyState) -> Object<'a> {
+        EncryptionConfig::object_with_any(&self.encryption, &state.key, &state.value)
+    }
+
+    /// Returns what is compared of a key's version, given its [`Self::object`].
+    pub(super) fn content_of_state(&self, state: &KeyState, object: &Object<'_>) -> Content {
         if self.needs_value(&state.key) {
-            Content::decode(&self.encryption, &state.key, &state.value)
+            Content::of(object)
         } else {
             Content::Checksum(state.checksum)
         }
@@ -64,21 +69,15 @@ impl DiffRules {
     /// Returns the same content as [`Self::content_of_state`], for a value that is at hand.
     pub(super) fn content_of_value(&self, key: &[u8], value: &[u8]) -> Content {
         if self.needs_value(key) {
-            Content::decode(&self.encryption, key, value)
+            Content::of(&EncryptionConfig::object_with_any(&self.encryption, key, value))
         } else {
             Content::Checksum(crc32c::crc32c(value))
         }
     }
 
-    /// Returns `true` if the content may have the selected labels.
-    pub(super) fn selects_labels(&self, content: &Content) -> bool {
-        match (content, &self.selector.labels) {
-            (Content::Object(object), Some(selector)) => {
-                let labels = object["metadata"]["labels"].as_object().into_iter().flatten();
-                selector.matches(labels.filter_map(|(key, value)| Some((&**key, value.as_str()?))))
-            }
-            _ => true,
-        }
+    /// Returns `true` if the object may have the selected labels.
+    pub(super) fn selects_labels(&self, object: &Object<'_>) -> bool {
+        self.selector.labels.is_none() || !self.selector.rejects_labels(object.metadata())
     }
 
     /// Returns the values of a changed key that may be shown.

@@ -47,12 +47,13 @@ impl<'a> Summarizer<'a> {
     }
 
     pub(super) fn summarize(&self, state: &KeyState) -> Summary {
-        let content = self.rules.content_of_state(state);
+        let object = self.rules.object(state);
+        let content = self.rules.content_of_state(state, &object);
         let summary = Summary {
             key: state.key.clone(),
             bookkeeping_digest: content.bookkeeping_digest(),
-            is_routine: routine::is_routine(state, &content),
-            is_selected: self.rules.selects_labels(&content),
+            is_routine: routine::is_routine(state, &object, &content),
+            is_selected: self.rules.selects_labels(&object),
             is_encrypted: matches!(content, Content::Encrypted(_)),
             is_undecoded: matches!(content, Content::Bytes(_))
                 && ObjectKey::parse(&state.key).is_some(),

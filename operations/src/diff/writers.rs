@@ -13,7 +13,7 @@ use super::content::{Content, Digest};
 use super::{DiffRules, Differences};
 use crate::Error;
 use crate::archive::{ChangeQuery, SurveyedTimeline, scan_timelines, survey_since};
-use crate::get::{Keys, KeysPosition};
+use crate::lookup::keyspace::{KeysPosition, Keyspace};
 use crate::setup::settings::Settings;
 
 /// The maximum number of listed writes of one object.
@@ -40,9 +40,9 @@ impl ArchivedWrites {
     /// Starts the survey in the background, in the repository of `later`. Dropping the result ends
     /// it. Returns `None` unless both points are in a repository, and in this order.
     #[must_use]
-    pub fn between(settings: &Settings, earlier: &Keys, later: &Keys) -> Option<Self> {
+    pub fn between(settings: &Settings, earlier: &Keyspace, later: &Keyspace) -> Option<Self> {
         let (from, to) = (earlier.position?, later.position?);
-        let repository = later.source.repository()?;
+        let repository = later.repository()?;
         if from.revision >= to.revision {
             return None;
         }

@@ -7,7 +7,7 @@
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hasher as _};
 
-use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES};
+use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Role};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::Revision;
@@ -34,17 +34,6 @@ const MAX_BUMPS: usize = 1024;
 const MIN_BUMP_WITHOUT_RECORD: i64 = DEFAULT_BUMP_MARGIN / 2;
 /// The maximum length of a key that is kept in memory.
 const MAX_KEY_BYTES: usize = 256;
-
-/// The resources whose objects Kubernetes' controllers create.
-const CONTROLLER_RESOURCES: [&str; 7] = [
-    "controllerrevisions",
-    "endpoints",
-    "endpointslices",
-    "events",
-    "leases",
-    "pods",
-    "replicasets",
-];
 
 /// The result of comparing the records that two states have at the same revisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -160,10 +149,8 @@ impl RecordSummary {
                 Some((Record::new(row, record), record.key.len().min(MAX_KEY_BYTES)))
             };
             let records = source.open_mvcc_records()?.with_bump_records();
-            let unread = records.select(&choose, &mut |row| summary.add(row))?;
-
-            let unread_until = unread.last().map(|range| range.last.unwrap_or(Revision(i64::MAX)));
-            summary.incomplete_until = summary.incomplete_until.max(unread_until);
+            let unread = records.select_readable(&choose, &mut |row| summary.add(row))?;
+            summary.incomplete_until = summary.incomplete_until.max(unread.until());
             Ok(summary)
         })
         .await?
@@ -305,7 +292,7 @@ fn is_written_by_new_control_plane(key: &[u8]) -> bool {
 
     let is_system = |name| matches!(name, "kube-system" | "kube-public" | "kube-node-lease");
     match (object.namespace, object.resource) {
-        (_, resource) if CONTROLLER_RESOURCES.contains(&resource) => true,
+        _ if matches!(object.role(), Role::Internal | Role::Transient | Role::Derived) => true,
         (Some(namespace), _) => {
             is_system(namespace)
                 || matches!(object.name, "default" | "kubernetes" | "kube-root-ca.crt")

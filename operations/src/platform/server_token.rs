@@ -120,13 +120,17 @@ impl BootstrapKeys {
         spawn_blocking(move || {
             // Records arrive in revision order, so the last one of each key decides.
             let mut keys = BTreeSet::new();
-            open()?.select(&select_bootstrap_key, &mut |(key, is_deleted)| {
-                if is_deleted {
-                    keys.remove(&key);
-                } else if keys.len() < MAX_KEYS.into() {
-                    keys.insert(key);
-                }
-            })?;
+            let unread =
+                open()?.select_readable(&select_bootstrap_key, &mut |(key, is_deleted)| {
+                    if is_deleted {
+                        keys.remove(&key);
+                    } else if keys.len() < MAX_KEYS.into() {
+                        keys.insert(key);
+                    }
+                })?;
+            if keys.is_empty() {
+                unread.require_none()?;
+            }
             Ok(Self(keys))
         })
         .await?

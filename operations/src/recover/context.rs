@@ -7,6 +7,7 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::{Diagnose as _, NoProgress, Notice};
 use futures_util::future::LocalBoxFuture;
 
+use crate::get::Check;
 use crate::lookup::keyspace::Keyspace;
 use crate::lookup::{Locate, Reference, Resolver, Scope};
 use crate::setup::settings::Settings;
@@ -105,7 +106,7 @@ impl Context<'_> {
         let reference = Reference::Name(name.parse().ok()?);
         let found =
             Box::pin(resolver.look_up(&reference, Locate)).await.into_resolution().result.ok()?;
-        Some(Box::pin(resolver.unchecked_keys(found, &new_file)).await.ok()?.source)
+        Box::pin(resolver.open_keyspace(found, Check::None, &new_file, &mut Vec::new())).await.ok()
     }
 
     /// Returns a resolver that searches only the repository selected in `settings`.

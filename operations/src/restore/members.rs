@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics};
-use etcdr_restore_engine::kubernetes::Metadata;
+use etcdr_restore_engine::kubernetes::Object;
 use etcdr_schemas::address::{Address, host_of, is_loopback_url};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::{Alarm, Member};
@@ -437,7 +437,7 @@ async fn cluster_uid(client: &Client) -> Option<String> {
 
 /// Returns the UID of a stored Kubernetes object, or `None` if the object is encrypted.
 pub(crate) fn object_uid(value: &[u8]) -> Option<String> {
-    Some(Metadata::parse(value).uid).filter(|uid| !uid.is_empty())
+    Some(Object::plain(b"", value).metadata().uid.clone()).filter(|uid| !uid.is_empty())
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use aws_lc_rs::{aead, cipher, constant_time};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etcdr_restore_engine::kubernetes::{
-    ENCRYPTED_PREFIX, Encoding, KMS_PROVIDERS, LOCAL_PROVIDERS, Metadata, ObjectKey, ObjectKind,
+    ENCRYPTED_PREFIX, Encoding, KMS_PROVIDERS, LOCAL_PROVIDERS, Object, ObjectKey, ObjectKind,
     encoding,
 };
 use poly1305::Poly1305;
@@ -123,8 +123,7 @@ impl EncryptionConfig {
     }
 
     /// Decrypts a value with one of `configs`. Otherwise returns it unchanged.
-    #[must_use]
-    pub fn open_with_any<'v>(configs: &[Self], key: &[u8], value: &'v [u8]) -> Cow<'v, [u8]> {
+    fn open_with_any<'v>(configs: &[Self], key: &[u8], value: &'v [u8]) -> Cow<'v, [u8]> {
         let plaintexts = configs.iter().filter_map(|config| config.open(key, value));
         most_certain(value, plaintexts).unwrap_or(Cow::Borrowed(value))
     }
@@ -146,10 +145,16 @@ impl EncryptionConfig {
         endpoints.filter_map(|url| url.strip_prefix("unix://")).map(PathBuf::from).collect()
     }
 
-    /// Returns the Kubernetes metadata of a value, decrypting the value first if possible.
+    /// Wraps a stored value, which is decrypted when it is read, if that is possible.
     #[must_use]
-    pub fn metadata(&self, key: &[u8], value: &[u8]) -> Metadata {
-        Metadata::parse(self.open(key, value).as_deref().unwrap_or(value))
+    pub fn object<'a>(&'a self, key: &'a [u8], value: &'a [u8]) -> Object<'a> {
+        Object::new(key, value, move || self.open(key, value).unwrap_or(Cow::Borrowed(value)))
+    }
+
+    /// Like [`Self::object`], but tries each of `configs`.
+    #[must_use]
+    pub fn object_with_any<'a>(configs: &'a [Self], key: &'a [u8], value: &'a [u8]) -> Object<'a> {
+        Object::new(key, value, move || Self::open_with_any(configs, key, value))
     }
 
     /// Returns the providers for an object's resource. Rules that name the resource take precedence

@@ -1,8 +1,8 @@
 //! Builds the etcd keys of the objects that another object refers to.
 
 use bytes::Bytes;
-use etcdr_restore_engine::kubernetes::facts::{Owner, Reference};
-use etcdr_restore_engine::kubernetes::{CRD_KEY_PREFIX, ObjectKey, ObjectKind, PREFIXES};
+use etcdr_restore_engine::kubernetes::facts::Reference;
+use etcdr_restore_engine::kubernetes::{CRD_KEY_PREFIX, ObjectKey, ObjectKind, Owner, PREFIXES};
 use etcdr_schemas::escape::{key_text, shortened};
 
 // The directories in which the API server stores each resource, relative to the registry root.

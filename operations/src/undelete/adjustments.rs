@@ -6,18 +6,16 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use etcdr_repository::lineages::ArchivedChange;
 use etcdr_schemas::Revision;
 
 use super::backups::Backups;
-use crate::support::object_keys::namespace_and_crd_keys;
-use super::loss::{LastValue, Loss};
+use super::loss::{ArchivedDeletion, LastValue};
 use super::{InclusionReason, SavedObject};
 use crate::Error;
 use crate::archive::reading::changes::{ChangeQuery, scan_changes};
 use crate::archive::reading::incidents::RemovalHistory;
 use crate::archive::reading::incidents::grouping::MAX_GAP_WITHIN_NAMESPACE;
-use crate::archive::reading::incidents::removals::is_routinely_deleted;
+use crate::support::object_keys::namespace_and_crd_keys;
 use crate::support::skipped::SkippedData;
 
 /// The differences between a recovery point and the objects of the incidents that follow it.
@@ -48,24 +46,27 @@ pub(super) struct LaterValue {
 }
 
 impl Adjustments {
-    /// Compares the observed `losses` of one stretch with the point before `start`.
+    /// Compares the `deletions` of one stretch, oldest first, with the point before them.
     pub(super) async fn read(
         backups: &mut Backups<'_>,
         history: &RemovalHistory,
-        start: ArchivedChange,
-        losses: &[&Loss],
+        deletions: &[&ArchivedDeletion],
     ) -> Result<Self, Error> {
         let mut adjustments = Self::default();
-        for loss in losses {
-            adjustments.members.extend(loss.members.iter().map(|(key, last)| (key.clone(), *last)));
+        let Some(start) = deletions.first().map(|first| first.start) else {
+            return Ok(adjustments);
+        };
+        let mut until = start.at;
+        for deletion in deletions {
+            adjustments.members.extend(deletion.members.clone());
+            until = until.max(deletion.until);
         }
-        let until = losses.iter().map(|loss| loss.until).max().unwrap_or(start.at);
 
         let stretches = history.period.stretches.iter().zip(&history.removals);
         let later = stretches.skip_while(|(stretch, _)| !stretch.contains(start));
         for removal in later.flat_map(|(_, removals)| &removals.all) {
-            let is_beside = is_routinely_deleted(&removal.key)
-                && removal.start.at - until <= MAX_GAP_WITHIN_NAMESPACE;
+            let is_beside =
+                removal.is_routine_kind() && removal.start.at - until <= MAX_GAP_WITHIN_NAMESPACE;
             let is_earlier =
                 removal.start.revision < start.revision && removal.start.at <= start.at;
             if is_earlier || is_beside || adjustments.members.contains_key(&removal.key) {

@@ -6,43 +6,25 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use etcdr_node::Client;
-use etcdr_repository::{RecentSnapshots, SnapshotName, newest};
+use etcdr_repository::{RecentSnapshots, newest};
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::TimelineId;
-use etcdr_schemas::{Diagnose as _, ExitCode, Revision, SnapshotId};
-use tokio::task::spawn_blocking;
+use etcdr_schemas::{Diagnose as _, ExitCode, NoProgress, Progress, Revision, SnapshotId};
 
+use super::loss::Point;
 use super::reads::get_each_key;
-use super::states::{KeyStates, read_facts, read_states};
+use super::states::{KeyStates, PointStates, read_facts, read_states};
 use crate::Error;
 use crate::archive::reading::incidents::removals::Removals;
 use crate::archive::{Finder, PointName, Position, SearchScope};
 use crate::lookup::keyspace::{Keyspace, KnownDeletions};
 use crate::support::at_rest::EncryptionConfig;
-use crate::support::skipped::SkippedData;
+use crate::support::skipped::{SkipReason, SkippedData};
 
 /// The maximum number of recovery points that one search reads.
 pub(super) const MAX_POINTS_READ: usize = 100;
-
-/// A recovery point that a search can read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Point {
-    Archived(TimelineId, Revision),
-    Snapshot(SnapshotId),
-}
-
-impl Display for Point {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Archived(timeline, revision) => {
-                SnapshotName::in_timeline(*revision, *timeline).fmt(f)
-            }
-            Self::Snapshot(id) => id.fmt(f),
-        }
-    }
-}
 
 /// The sources of a search, and what it has read from them.
 pub(super) struct Backups<'a> {
@@ -61,6 +43,8 @@ pub(super) struct Backups<'a> {
     deletions: KnownDeletions,
     /// The unusable backups that would have been preferred.
     pub(super) skipped: Vec<SkippedData>,
+    /// Whether data that may be newer than the end of the archive is corrupt or unreadable.
+    pub(super) is_newest_unusable: bool,
 }
 
 impl<'a> Backups<'a> {
@@ -98,6 +82,7 @@ impl<'a> Backups<'a> {
             states: HashMap::new(),
             deletions: KnownDeletions::new(),
             skipped: Vec::new(),
+            is_newest_unusable: false,
         })
     }
 
@@ -109,6 +94,11 @@ impl<'a> Backups<'a> {
         if !matches!(end, Err(Error::NotCovered { .. })) {
             self.skip_if_unusable(PointName::Now, end)?;
         }
+
+        // A newer snapshot that can be restored is searched too.
+        let mut lost = self.skipped.iter().filter(|skipped| skipped.alternative.is_none());
+        self.is_newest_unusable = lost
+            .any(|skipped| matches!(skipped.reason, SkipReason::Corrupt | SkipReason::Unreadable));
         Ok(())
     }
 
@@ -125,50 +115,74 @@ impl<'a> Backups<'a> {
             return Ok(states.clone());
         }
 
-        let (mut selector, encryption) = (self.selector.clone(), self.encryption.clone());
-        let read = async {
-            let source = match point {
-                Point::Snapshot(id) => self.open_if_it_may_match(id).await?,
-                Point::Archived(timeline, revision) => Some(self.open(timeline, revision).await?),
-            };
-            let Some(source) = source else { return Ok((Default::default(), selector)) };
-            spawn_blocking(move || {
-                let found = read_states(&source, &mut selector, &encryption)?;
-                Ok((found, selector))
-            })
-            .await?
+        let result = match point {
+            Point::Snapshot(id) => self.read_snapshot(id).await,
+            Point::Archived(timeline, revision) => self.read_archived(timeline, revision).await,
         };
-        let result = read.await;
-        let Some(((states, deletions), selector)) = self.skip_if_unusable(point, result)? else {
+        let Some(found) = self.skip_if_unusable(point, result)? else {
             self.states.insert(point, None);
             return Ok(None);
         };
 
-        self.deletions.extend(deletions);
-        let states = Arc::new(states);
-        if selector == self.selector {
-            self.states.insert(point, Some(Arc::clone(&states)));
-        } else {
-            self.selector = selector;
+        if found.selector != self.selector {
+            self.selector = found.selector;
             self.states.clear();
         }
+        self.deletions.extend(found.deletions);
+        let states = Arc::new(found.states);
+        self.states.insert(point, Some(Arc::clone(&states)));
         Ok(Some(states))
     }
 
+    async fn read_snapshot(&self, id: SnapshotId) -> Result<PointStates, Error> {
+        let manifest = self.manifest(id).await?;
+        let known = deletions_in(&self.deletions, id.revision(), self.is_discontinued(&manifest));
+        let selector = self.selector.clone();
+        match Keyspace::snapshot_if_it_may_match(self.finder, &manifest, &selector, known).await? {
+            Some(keyspace) => self.read(keyspace).await,
+            None => Ok(PointStates { selector, ..PointStates::default() }),
+        }
+    }
+
+    async fn read_archived(
+        &self,
+        timeline: TimelineId,
+        revision: Revision,
+    ) -> Result<PointStates, Error> {
+        let in_place = async { self.read(self.open(timeline, revision).await?).await };
+        let error = match in_place.await {
+            Err(error) if error.exit_code() == ExitCode::Damaged => error,
+            result => return result,
+        };
+
+        // Another snapshot, or other segments, may lead to the same point.
+        let hidden: Arc<dyn Progress> = Arc::new(NoProgress);
+        let (name, scope) = (PointName::Revision(revision), SearchScope::Timeline(timeline));
+        match Box::pin(self.finder.verify_in_scope(name, scope, &hidden)).await.into_parts() {
+            (Ok(Some(intact)), _) if intact.found.revision == revision => {
+                self.read(Keyspace::point(self.finder, &intact.found).await?).await
+            }
+            _ => Err(error),
+        }
+    }
+
+    async fn read(&self, keyspace: Keyspace) -> Result<PointStates, Error> {
+        let selector = self.selector.clone();
+        let keyspace = keyspace.with_encryption(self.encryption).with_memory_limit(usize::MAX);
+        keyspace.read(move |reader| read_states(reader, &selector)).await
+    }
+
     /// Reads the last values of the removed keys that were not written in the scanned period.
-    pub(super) async fn complete_facts(&mut self, removals: &mut Removals) -> Result<(), Error> {
+    pub(super) async fn complete_facts(&self, removals: &mut Removals) -> Result<(), Error> {
         let unknown = removals.all.iter().filter(|removal| removal.facts.is_none());
         let Some(first) = unknown.clone().next() else { return Ok(()) };
         let (timeline, revision) = (first.start.timeline, Revision(first.start.revision.0 - 1));
         let keys: HashSet<_> = unknown.map(|removal| removal.key.clone()).collect();
 
-        let (labels, encryption) = (self.selector.labels.clone(), self.encryption.clone());
+        let selector = self.selector.clone();
         let read = async {
-            let source = self.open(timeline, revision).await?;
-            spawn_blocking(move || {
-                read_facts(&source.open_mvcc_records()?, &keys, labels.as_ref(), &encryption)
-            })
-            .await?
+            let keyspace = self.open(timeline, revision).await?.with_encryption(self.encryption);
+            keyspace.read(move |reader| read_facts(reader, &keys, &selector)).await
         };
         let mut facts = match read.await {
             // Without the facts, more deletions count as deliberate, which only causes a question.
@@ -196,7 +210,7 @@ impl<'a> Backups<'a> {
 
         let requests: Vec<_> = keys.iter().map(|key| Bytes::copy_from_slice(key)).collect();
         get_each_key(client, requests, |live| {
-            if !self.encryption.metadata(&live.key, &live.value).has_deletion_begun() {
+            if !self.encryption.object(&live.key, &live.value).metadata().has_deletion_begun() {
                 keys.remove(&live.key[..]);
             }
         })
@@ -223,12 +237,6 @@ impl<'a> Backups<'a> {
 
     async fn manifest(&self, id: SnapshotId) -> Result<Manifest, Error> {
         Ok(self.finder.repository.manifest(self.finder.cluster, &id).await?.manifest)
-    }
-
-    async fn open_if_it_may_match(&self, id: SnapshotId) -> Result<Option<Keyspace>, Error> {
-        let manifest = self.manifest(id).await?;
-        let known = deletions_in(&self.deletions, id.revision(), self.is_discontinued(&manifest));
-        Keyspace::snapshot_if_it_may_match(self.finder, &manifest, &self.selector, known).await
     }
 
     async fn open(&self, timeline: TimelineId, revision: Revision) -> Result<Keyspace, Error> {

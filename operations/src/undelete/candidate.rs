@@ -1,16 +1,16 @@
 //! Decrypts and decodes the objects to restore, extracting the fields that the preflight checks.
 
 use bytes::Bytes;
-use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts, Owner, Task};
+use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts, Task};
 use etcdr_restore_engine::kubernetes::{
-    Encoding, Metadata, ObjectKey, ObjectKind, Unreadable, decompress, encoding,
+    Encoding, Metadata, ObjectKey, ObjectKind, Owner, Unreadable, decompress, encoding,
 };
 use etcdr_schemas::Sha256Digest;
 
 use super::SavedObject;
-use crate::support::object_keys::RegistryRoot;
 use crate::archive::reading::incidents::removals::recorded_release;
 use crate::support::at_rest::{EncryptionConfig, is_key_in_doubt};
+use crate::support::object_keys::RegistryRoot;
 
 /// The workload resources, whose controllers create pods or other workloads.
 const WORKLOAD_RESOURCES: [&str; 7] = [
@@ -69,6 +69,8 @@ pub(super) struct ObjectContent {
     /// The decoded fields, or `None` if the value is not a decodable Kubernetes object.
     pub(super) decoded_fields: Option<Box<ObjectFacts>>,
     pub(super) task: Option<Box<Task>>,
+    /// Whether Kubernetes writes the object by itself.
+    pub(super) is_managed: bool,
     /// The metadata, if the value is Helm's record of a release.
     release_record: Option<Box<Metadata>>,
 }
@@ -108,14 +110,12 @@ fn is_text_of_another_application(name: &ObjectKey<'_>, value: &[u8]) -> bool {
 
 impl ObjectContent {
     pub(super) fn new(key: &[u8], value: &[u8], encryption: &EncryptionConfig) -> Self {
-        let decrypted = encryption.open(key, value);
-        let plaintext = decrypted.as_deref().unwrap_or(value);
-        let name = ObjectKey::parse(key);
-        let facts = name.and_then(|name| ObjectFacts::decode(&name, plaintext));
+        let object = encryption.object(key, value);
+        let (name, plaintext, facts) = (object.name(), object.plaintext(), object.facts());
 
         let mut release_record = None;
         if name.is_some_and(|name| recorded_release(&name).is_some()) {
-            release_record = Some(Box::new(Metadata::parse(plaintext)));
+            release_record = Some(Box::new(object.metadata().clone()));
         }
 
         let obstacle = match (name, &facts) {
@@ -126,7 +126,8 @@ impl ObjectContent {
             checksum: Sha256Digest::of(decompress(plaintext).as_deref().unwrap_or(plaintext)),
             obstacle,
             decoded_fields: facts.map(Box::new),
-            task: name.and_then(|name| Task::decode(&name, plaintext)).map(Box::new),
+            task: object.task().map(Box::new),
+            is_managed: object.is_managed(),
             release_record,
         }
     }

@@ -6,21 +6,18 @@ use std::hash::{BuildHasher as _, RandomState};
 
 use bytes::Bytes;
 use etcdr_node::Client;
-use etcdr_restore_engine::kubernetes::ObjectKey;
+use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
-use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::Revision;
 
 use super::SavedObject;
-use crate::support::object_keys::namespace_and_crd_keys;
 use super::reads::get_each_key;
 use crate::Error;
 use crate::archive::reading::incidents::causes::{Parent, parents_of, roles_of};
-use crate::archive::reading::incidents::removals::{
-    KeyFacts, is_routinely_deleted, recorded_release,
-};
-use crate::lookup::keyspace::DatabaseReader;
+use crate::archive::reading::incidents::removals::{KeyFacts, recorded_release};
+use crate::lookup::keyspace::Reader;
 use crate::support::at_rest::EncryptionConfig;
+use crate::support::object_keys::namespace_and_crd_keys;
 
 /// The selected object whose deletion would have deleted another one.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,18 +41,19 @@ struct Node {
 
 /// Returns the records of the objects that the deletion of the `selected` ones would cause, each
 /// with its cause. Unless `all_kinds` is set, an owner's pods and similar objects are left out,
-/// because its controller creates them again.
+/// because its controller creates them again. So are the objects for which `is_known` is `true`.
 pub(super) fn find_caused(
-    rows: &Rows<DatabaseReader>,
+    reader: &Reader<'_>,
     selected: &BTreeMap<Bytes, Revision>,
     all_kinds: bool,
-    encryption: &EncryptionConfig,
+    is_known: &dyn Fn(&[u8]) -> bool,
 ) -> Result<BTreeMap<RowKey, Cause>, Error> {
+    let encryption = reader.encryption();
     let hasher = RandomState::new();
     let ids = |parents: Vec<Parent>| parents.iter().map(|it| hasher.hash_one(it)).collect();
     let choose = |at: RowKey, row: &KeyValue<'_>| {
         let object = ObjectKey::parse(row.key)?;
-        let is_derived = !all_kinds && is_routinely_deleted(row.key);
+        let is_derived = !all_kinds && object.role().is_routinely_deleted();
         if is_derived
             && !namespace_and_crd_keys(row.key).iter().any(|key| selected.contains_key(key))
         {
@@ -64,8 +62,9 @@ pub(super) fn find_caused(
 
         let mut node = None;
         if !at.tombstone {
-            let metadata = encryption.metadata(row.key, row.value);
-            let mut facts = KeyFacts::new(&metadata, 0, None);
+            let stored = encryption.object(row.key, row.value);
+            let metadata = stored.metadata();
+            let mut facts = KeyFacts::new(metadata, 0, None);
             if is_derived {
                 (facts.owners, facts.release) = (Vec::new(), None);
             }
@@ -83,7 +82,8 @@ pub(super) fn find_caused(
     };
 
     let mut nodes: HashMap<Bytes, Node> = HashMap::new();
-    rows.select(&choose, &mut |(key, node): (Bytes, Option<Node>)| match node {
+    let needed = [Selector::every_object()];
+    reader.visit(&needed, &choose, &mut |(key, node): (Bytes, Option<Node>)| match node {
         Some(node) if node.is_amid_deletion && nodes.contains_key(&key) => {}
         Some(node) => drop(nodes.insert(key, node)),
         None => drop(nodes.remove(&key)),
@@ -100,9 +100,7 @@ pub(super) fn find_caused(
 
     // The nearest cause wins, so the namespaces and CRDs come last.
     let mut roots: Vec<_> = selected.iter().collect();
-    roots.sort_by_key(|(key, _)| {
-        ObjectKey::parse(key).is_some_and(|object| object.is_namespace() || object.is_definition())
-    });
+    roots.sort_by_key(|(key, _)| ObjectKey::parse(key).is_some_and(|object| object.is_container()));
     let mut caused = BTreeMap::new();
     for (key, revision) in roots {
         let mut pending = Vec::from_iter(nodes.get(key));
@@ -112,6 +110,11 @@ pub(super) fn find_caused(
                 caused.entry(child.at).or_insert(cause);
                 pending.push(child);
             }
+        }
+    }
+    for (key, node) in &nodes {
+        if is_known(key) {
+            caused.remove(&node.at);
         }
     }
     Ok(caused)
@@ -129,13 +132,17 @@ pub(super) async fn without_uncaused<'o>(
     let causes: HashMap<_, _> = causes.map(|cause| (&cause.key, cause.revision)).collect();
     let mut uids = HashMap::new();
     for object in objects.iter().filter(|object| causes.contains_key(&object.key)) {
-        uids.insert(&object.key, encryption.metadata(&object.key, &object.value).uid);
+        uids.insert(
+            &object.key,
+            encryption.object(&object.key, &object.value).metadata().uid.clone(),
+        );
     }
 
     let mut intact = HashSet::new();
     let keys: Vec<_> = causes.keys().copied().cloned().collect();
     get_each_key(client, keys, |live| {
-        let metadata = encryption.metadata(&live.key, &live.value);
+        let stored = encryption.object(&live.key, &live.value);
+        let metadata = stored.metadata();
         if causes.get(&live.key).is_some_and(|revision| live.create_revision <= revision.0)
             && uids.get(&live.key) == Some(&metadata.uid)
             && !metadata.has_deletion_begun()

@@ -6,7 +6,9 @@ use etcdr_schemas::{Notice, NoticeKind};
 
 use super::adjustments::Adjustments;
 use super::backups::{Backups, MAX_POINTS_READ};
-use super::loss::{Doubt, Findings, Loss, NameGroup, TIME_FORMAT};
+use super::findings::{Ambiguity, Findings};
+use super::loss::{Candidate, Loss, TIME_FORMAT};
+use super::names::NameGroup;
 use super::search::{Archive, find_losses};
 use crate::Error;
 use crate::archive::Finder;
@@ -45,9 +47,11 @@ pub struct Choice {
     /// The reasons for the choice. A warning means that another backup may be the right one.
     pub notices: Vec<Notice>,
     /// The reason why the user must confirm the choice before anything is written.
-    pub doubt: Option<Doubt>,
-    /// The deletions to choose from, newest first, if the chosen one is doubtful or not alone.
+    pub ambiguity: Option<Ambiguity>,
+    /// The deletions to choose from, newest first, if the chosen one is ambiguous or not alone.
     pub candidates: Vec<Candidate>,
+    /// Whether the search has skipped a backup that is corrupt or cannot be rebuilt.
+    pub has_unusable_backup: bool,
 }
 
 /// A recovery point that was chosen automatically.
@@ -61,22 +65,12 @@ pub struct ChosenPoint {
     pub adjustments: Adjustments,
 }
 
-/// A deletion that the user can choose.
-#[derive(Debug, Clone)]
-pub struct Candidate {
-    /// The time of the deletion, and what it has left missing.
-    pub description: String,
-    /// The pinned name of the recovery point before it.
-    pub point: String,
-    /// Whether the point is a value for [`DeletionSearch::incident`].
-    pub is_incident: bool,
-}
-
 impl DeletionSearch<'_> {
     /// Finds the deletion of the selected objects, and the recovery point before it.
     ///
     /// # Errors
-    /// Fails if the repository or the target cannot be read. Corrupt backups are skipped.
+    /// Fails if the repository or the target cannot be read. A corrupt backup is skipped, and
+    /// makes the choice ambiguous if it could have had later values.
     pub async fn choose(self) -> Result<Choice, Error> {
         let Self { finder, target, selector, encryption, .. } = self;
         let mut backups = Backups::list(finder, target, selector, encryption).await?;
@@ -85,47 +79,22 @@ impl DeletionSearch<'_> {
         }
         let (all, history) = self.find_all(&mut backups).await?;
 
-        let is_pin = |loss: &Loss| Some(loss.point.as_str()) == self.incident;
         let mut choice = Choice::default();
-        if self.incident.is_some() && !all.iter().filter_map(Findings::chosen).any(is_pin) {
-            return Ok(choice);
+        let mut chosen = all.iter().filter_map(Findings::chosen);
+        let is_pin_found =
+            self.incident.is_none_or(|pin| chosen.any(|loss| loss.point.to_string() == pin));
+        if is_pin_found {
+            choice.add_points(&all, &history, &mut backups).await?;
+            for findings in &all {
+                choice.add_candidates(findings, &mut backups);
+            }
         }
-
-        let parts = join_by_stretch(&all, &history);
-        for Part { losses, groups } in &parts {
-            let Some(first) = losses.first() else { continue };
-            let adjustments = match first.start {
-                Some(start) => Adjustments::read(&mut backups, &history, start, losses).await?,
-                None => Adjustments::default(),
-            };
-            let selector = if parts.len() == 1 { backups.selector.clone() } else { union(groups) };
-            choice.points.push(ChosenPoint { name: first.point.clone(), selector, adjustments });
-            choice.explain(&first.point, &reason_for(first, &history));
-        }
-        if let [Part { losses, .. }] = parts.as_slice() {
-            let wide =
-                all.iter().find(|findings| findings.group.is_wide).and_then(Findings::chosen);
-            choice.incident = wide.or(losses.first().copied()).map(|loss| loss.point.clone());
-        }
-        if parts.is_empty()
-            && let Some(name) = all.iter().find_map(|findings| findings.holder.clone())
-        {
-            choice.explain(
-                &name,
-                "the newest backup of these objects, because no deletion was found",
-            );
-            let (selector, adjustments) = (backups.selector.clone(), Adjustments::default());
-            choice.points.push(ChosenPoint { name, selector, adjustments });
-        }
-
-        for findings in &all {
-            choice.add_doubts(findings, &mut backups);
-        }
+        choice.has_unusable_backup = all.iter().any(|findings| findings.has_unusable_backup);
         choice.add_skipped(&backups.skipped);
         Ok(choice)
     }
 
-    /// Searches for each group of names. Starts again if a backup resolves a custom kind.
+    /// Searches for each group of names. Starts again if a backup resolves a name.
     async fn find_all(
         self,
         backups: &mut Backups<'_>,
@@ -161,54 +130,83 @@ impl Choice {
         self.notices.push(NoticeKind::UndeleteResolved.with(text).into_warning());
     }
 
-    fn add_doubts(&mut self, findings: &Findings, backups: &mut Backups<'_>) {
-        if findings.is_cut {
+    /// Adds the points before the chosen deletions, or else the newest backup of the objects.
+    async fn add_points(
+        &mut self,
+        all: &[Findings],
+        history: &RemovalHistory,
+        backups: &mut Backups<'_>,
+    ) -> Result<(), Error> {
+        let parts = join_by_stretch(all, history);
+        for Part { losses, groups } in &parts {
+            let Some(first) = losses.first() else { continue };
+            let deletions: Vec<_> = losses.iter().filter_map(|loss| loss.archived()).collect();
+            let adjustments = Adjustments::read(backups, history, &deletions).await?;
+            let selector = if parts.len() == 1 { backups.selector.clone() } else { union(groups) };
+            let name = first.point.to_string();
+            self.explain(&name, &reason_for(first, history));
+            self.points.push(ChosenPoint { name, selector, adjustments });
+        }
+
+        if let [Part { losses, .. }] = parts.as_slice() {
+            let wide =
+                all.iter().find(|findings| findings.group.is_wide).and_then(Findings::chosen);
+            self.incident = wide.or(losses.first().copied()).map(|loss| loss.point.to_string());
+        }
+        if parts.is_empty()
+            && let Some((point, _)) = all.iter().find_map(|findings| findings.newest_backup)
+        {
+            let name = point.to_string();
+            let reason = "the newest backup of these objects, because no deletion was found";
+            self.explain(&name, reason);
+            let (selector, adjustments) = (backups.selector.clone(), Adjustments::default());
+            self.points.push(ChosenPoint { name, selector, adjustments });
+        }
+        Ok(())
+    }
+
+    /// Adds the deletions to choose from, unless those of another group need a choice already.
+    fn add_candidates(&mut self, findings: &Findings, backups: &mut Backups<'_>) {
+        if findings.has_reached_limit {
             self.warn(format!(
                 "the search ended at its limit of {MAX_POINTS_READ} backups or a million \
                  deletions; to use older data, name a recovery point"
             ));
         }
-        let Some(chosen) = findings.chosen() else { return };
-
+        let chosen = findings.chosen();
         if backups.target.is_none()
-            && chosen.missing.is_empty()
-            && let Some(holder) = &findings.holder
+            && chosen.is_some_and(|loss| loss.missing.is_empty())
+            && let Some((newest, _)) = findings.newest_backup
         {
-            let fix = format!("To restore those values, pass {holder} before the names.");
-            backups.record(SkippedData::unreadable(holder, "it has later values of them", fix));
+            let fix = format!("To restore those values, pass {newest} before the names.");
+            backups.record(SkippedData::unreadable(newest, "it has later values of them", fix));
         }
 
-        let (doubt, rivals) = (findings.doubt(), findings.rivals());
-        if self.doubt.is_some() || doubt.is_none() && rivals.is_empty() {
+        let (ambiguity, earlier) = (findings.ambiguity(), findings.earlier_losses());
+        if self.ambiguity.is_some() || ambiguity.is_none() && earlier.is_empty() {
             return;
         }
-        if doubt.is_none() && rivals.iter().any(|rival| rival.whole.is_some()) {
+        if ambiguity.is_none() && earlier.iter().any(|loss| !loss.wholes.is_empty()) {
             self.warn("an earlier deletion of the same extent has left objects missing".to_owned());
         }
-        self.doubt = doubt;
-        self.candidates.clear();
-        for loss in [chosen].into_iter().chain(rivals) {
-            self.candidates.push(Candidate {
-                description: loss.describe(),
-                point: loss.point.clone(),
-                is_incident: loss.start.is_some() && !loss.is_cut,
-            });
-            if loss.may_be_several {
-                for ending in loss.endings() {
-                    let description = ending.describe();
-                    self.candidates.push(Candidate {
-                        description,
-                        point: ending.point,
-                        is_incident: false,
-                    });
-                }
-            }
+
+        self.ambiguity = ambiguity;
+        self.candidates = chosen.into_iter().chain(earlier).flat_map(Loss::candidates).collect();
+        if chosen.is_none()
+            && let Some((newest, _)) = findings.newest_backup
+        {
+            let description = "an unknown time".to_owned();
+            let point = newest.to_string();
+            self.candidates.push(Candidate { description, point, is_incident: false });
         }
     }
 
     /// Adds the unusable backups to the first notice, which then is a warning.
     fn add_skipped(&mut self, skipped: &[SkippedData]) {
-        let Some(first) = self.notices.first_mut() else { return };
+        let Some(first) = self.notices.first_mut() else {
+            self.notices.extend(skipped.iter().take(MAX_LISTED).map(SkippedData::notice));
+            return;
+        };
         let mut text = first.text.clone();
         for data in skipped.iter().take(MAX_LISTED) {
             text = format!("{text}. {}", data.notice().text);
@@ -232,7 +230,7 @@ struct Part<'f> {
 /// The groups without a deletion join the first part.
 fn join_by_stretch<'f>(all: &'f [Findings], history: &RemovalHistory) -> Vec<Part<'f>> {
     let stretch_of = |loss: &Loss| {
-        let start = loss.start?;
+        let start = loss.archived()?.start;
         history.period.stretches.iter().position(|stretch| stretch.contains(start))
     };
 
@@ -241,12 +239,12 @@ fn join_by_stretch<'f>(all: &'f [Findings], history: &RemovalHistory) -> Vec<Par
         let Some(loss) = findings.chosen() else { continue };
         let fits = |other: &&Loss| match stretch_of(loss) {
             Some(stretch) => stretch_of(other) == Some(stretch),
-            None => other.start.is_none() && other.point == loss.point,
+            None => other.archived().is_none() && other.point == loss.point,
         };
         match parts.iter_mut().find(|part| part.losses.iter().any(fits)) {
             Some(part) => {
                 part.losses.push(loss);
-                part.losses.sort_by_key(|loss| loss.start.map(|start| start.revision));
+                part.losses.sort_by_key(|loss| loss.archived().map(|own| own.start.revision));
                 part.groups.push(&findings.group);
             }
             None => parts.push(Part { losses: vec![loss], groups: vec![&findings.group] }),
@@ -272,11 +270,13 @@ fn union(groups: &[&NameGroup]) -> Selector {
 
 fn reason_for(loss: &Loss, history: &RemovalHistory) -> String {
     let period = &history.period;
-    let mut reason = match loss.start {
-        Some(_) if loss.is_cut => {
+    let mut reason = match loss.archived() {
+        Some(deletion) if deletion.is_start_unknown => {
             "an earlier point than the deletion, whose start is unknown".into()
         }
-        Some(start) => format!("just before the deletion at {}", start.at.format(TIME_FORMAT)),
+        Some(deletion) => {
+            format!("just before the deletion at {}", deletion.start.at.format(TIME_FORMAT))
+        }
         None if period.stretches.is_empty() => "the newest snapshot with missing objects".into(),
         None => "the last backup of these objects, because their deletion is not archived".into(),
     };

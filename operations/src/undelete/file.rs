@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::caused::Cause;
 use super::identity::SourceIdentity;
-use super::{InclusionReason, MIN_OBJECT_BYTES_LIMIT, SavedObject, Objects, max_object_bytes};
+use super::{InclusionReason, MIN_OBJECT_BYTES_LIMIT, Objects, SavedObject, max_object_bytes};
 
 const MAGIC_V1: &[u8; 17] = b"etcdr undelete 1\n";
 const MAGIC: &[u8; 17] = b"etcdr undelete 2\n";
@@ -131,7 +131,8 @@ fn read_objects(input: &mut dyn Read, count: usize) -> io::Result<Vec<SavedObjec
         }
 
         let cause_bytes = cause.as_ref().map_or(0, |cause| cause.key.len());
-        let object_bytes = SavedObject::estimated_memory_bytes(key.len() + value.len() + cause_bytes);
+        let object_bytes =
+            SavedObject::estimated_memory_bytes(key.len() + value.len() + cause_bytes);
         remaining_bytes = remaining_bytes.checked_sub(object_bytes).ok_or_else(too_large_error)?;
         objects.push(SavedObject {
             key: key.into(),

@@ -4,27 +4,29 @@
 //! same peer URLs have the same ID. The data is better evidence, because a restore preserves UIDs
 //! and revisions.
 //!
-//! A lack of shared records proves nothing: a cluster that was restored from an earlier backup may
-//! have none of the sampled ones. It still has the creation of the oldest key in its history.
+//! A target that shares neither its ID, a record nor the UID of `kube-system` with the backup is
+//! unrelated. A cluster that was restored from a much earlier backup shares only the first records.
 
+use bytes::Bytes;
 use etcdr_node::Client;
 use etcdr_restore_engine::kubernetes::PREFIXES;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
-use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::lineage::{Evidence, State};
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
-use etcdr_schemas::{ClusterId, Revision};
+use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::reads::get_key_value;
 use crate::Error;
-use crate::lookup::keyspace::{DatabaseReader, KeyMatches};
+use crate::lookup::keyspace::{Reader, Record, Selected, Summary};
 use crate::lookup::records::{KeySample, KeySampler, RecordEvidence, compare_with_cluster};
 use crate::support::at_rest::EncryptionConfig;
 
 /// The maximum length of a UID.
 const MAX_UID_BYTES: usize = 256;
+/// The maximum number of samples from the start of the history.
+const MAX_FIRST_WRITES: usize = 32;
 
 /// The data that identifies the cluster that was backed up.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +40,9 @@ pub struct SourceIdentity {
     /// The CRC-32C of each sample's value. Files from earlier versions have none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     checksums: Vec<u32>,
+    /// The first records of the history, which may have been overwritten since.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    first_writes: Vec<KeySample>,
     /// The revision of the newest requested object. Files from earlier versions have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) newest_revision: Option<Revision>,
@@ -47,36 +52,42 @@ pub struct SourceIdentity {
 type KeyFingerprint = (i64, i64, usize);
 
 impl SourceIdentity {
-    /// Reads the cluster's identity from the records of a recovery point.
-    pub(super) fn read(
-        rows: &Rows<DatabaseReader>,
-        matches: &KeyMatches,
-        encryption: &EncryptionConfig,
+    /// Reads the cluster's identity from a recovery point, from which `selected` was collected.
+    /// Any record identifies the cluster, so corruption only leaves fewer of them.
+    pub(super) fn read<T: Summary + Clone>(
+        reader: &Reader<'_>,
+        selected: &Selected<T>,
+        summarize: &(dyn Fn(&Record<'_>) -> T + Sync),
     ) -> Result<Self, Error> {
-        for key in PREFIXES.map(|prefix| format!("{prefix}namespaces/kube-system")) {
-            let key_bytes = key.as_bytes();
-            let Some(version) =
-                matches.keys.get(key_bytes).or(matches.namespaces_and_crds.get(key_bytes))
-            else {
-                continue;
-            };
-            let value = rows.value(version.at)?.unwrap_or_default();
-            let uid = encryption.metadata(key_bytes, &value).uid;
+        let keys = PREFIXES.map(|prefix| Bytes::from(format!("{prefix}namespaces/kube-system")));
+        let namespaces = match reader.containers(selected, keys.into(), summarize) {
+            Err(error) if error.exit_code() == ExitCode::Damaged => Default::default(),
+            result => result?,
+        };
+        for (key, version) in namespaces {
+            let value = reader.rows().value(version.at)?.unwrap_or_default();
+            let uid = reader.encryption().object(&key, &value).metadata().uid.clone();
             if !uid.is_empty() && uid.len() <= MAX_UID_BYTES {
-                let message = rows.message(version.at)?.unwrap_or_default();
+                let message = reader.rows().message(version.at)?.unwrap_or_default();
                 let record = KeyValue::parse(&message);
                 let sample = record.and_then(|record| to_sample(version.at, &record));
-                let system_namespace = Some((key, uid));
+                let system_namespace = Some((String::from_utf8_lossy(&key).into_owned(), uid));
                 return Ok(Self { system_namespace, ..Self::from_samples(Vec::from_iter(sample)) });
             }
         }
 
         let mut sampler = KeySampler::default();
+        let mut first_writes = Vec::new();
         let choose = |row: RowKey, record: &KeyValue<'_>| {
             Some(((to_sample(row, record)?, row.tombstone), record.key.len()))
         };
-        rows.select(&choose, &mut |(sample, is_deletion)| sampler.add(sample, is_deletion))?;
-        Ok(Self::from_samples(sampler.samples()))
+        let _unread = reader.visit_readable(&choose, &mut |(sample, is_deletion)| {
+            if !is_deletion && first_writes.len() < MAX_FIRST_WRITES {
+                first_writes.push(sample.clone());
+            }
+            sampler.add(sample, is_deletion);
+        })?;
+        Ok(Self { first_writes, ..Self::from_samples(sampler.samples()) })
     }
 
     fn from_samples(samples: Vec<KeySample>) -> Self {
@@ -123,8 +134,8 @@ impl SourceIdentity {
             && let Some(record) = get_key_value(client, key.clone().into()).await?
         {
             backup.fingerprint.set_kube_system_uid(uid);
-            let live_uid = encryption.metadata(&record.key, &record.value).uid;
-            live.fingerprint.set_kube_system_uid(&live_uid);
+            let namespace = encryption.object(&record.key, &record.value);
+            live.fingerprint.set_kube_system_uid(&namespace.metadata().uid);
         }
 
         let records = compare_with_cluster(&samples, client, live.revision).await;
@@ -133,6 +144,11 @@ impl SourceIdentity {
         if relation == ClusterRelation::Other {
             unrelated = records.relate(&backup, &live).evidence == Evidence::KubernetesUid
                 || lacks_oldest_key(&samples, records, client, live.revision).await;
+        }
+        let shares_data = matches!(relation, ClusterRelation::Source | ClusterRelation::SameData);
+        if !unrelated && !shares_data && self.cluster_id != Some(cluster_id) {
+            let first = compare_with_cluster(&self.first_writes, client, live.revision).await;
+            unrelated = first.matched.is_none();
         }
         let endpoint = client.endpoint().to_owned();
         Ok(UndeleteTarget { endpoint, cluster_id, relation, unrelated })

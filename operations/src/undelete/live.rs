@@ -12,15 +12,15 @@ use etcdr_schemas::report::undelete::PreviousVersion;
 
 use super::candidate::{ObjectContent, UndeleteCandidate};
 use super::cron_job::DueRun;
+use super::options::Options;
+use super::reads::{get_each_key, list_keys};
+use super::restart::ControllerManager;
+use crate::support::at_rest::EncryptionConfig;
 use crate::support::object_keys::{
     ALLOCATION_RANGES, IP_ADDRESSES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
     RegistryRoot, SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, find_owner_kind,
     namespace_and_crd_keys,
 };
-use super::options::Options;
-use super::reads::{get_each_key, list_keys};
-use super::restart::ControllerManager;
-use crate::support::at_rest::EncryptionConfig;
 
 /// The resources that hold addresses, each with a directory that is read to check for conflicts.
 const ADDRESS_DIRECTORIES: [(&str, &str); 4] = [
@@ -142,8 +142,7 @@ impl LiveClusterState {
             let keys =
                 list_keys(client, root.directory_prefix(CRD_KEY_PREFIX), is_in_owner_group).await?;
             get_each_key(client, keys, |stored| {
-                let plaintext = encryption.open(&stored.key, &stored.value);
-                self.kinds.extend(plaintext.and_then(|value| ObjectKind::defined_by(&value)));
+                self.kinds.extend(encryption.object(&stored.key, &stored.value).defined_kind());
             })
             .await?;
         }

@@ -13,14 +13,14 @@ use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, Un
 
 use super::candidate::UndeleteCandidate;
 use super::caused::without_uncaused;
-use crate::support::object_keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
 use super::live::LiveClusterState;
 use super::options::Options;
 use super::preflight::{self, CandidateDecision};
 use super::reads::get_each_key;
-use super::{SavedObject, Objects, schedule};
+use super::{Objects, SavedObject, schedule};
 use crate::diff::differing_paths;
 use crate::support::at_rest::EncryptionConfig;
+use crate::support::object_keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
 
 /// A planned write of one object to the live cluster.
 #[derive(Debug, Clone)]

@@ -8,16 +8,15 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use etcdr_restore_engine::kubernetes::facts::Details;
-use etcdr_restore_engine::kubernetes::{ObjectKey, is_internal};
+use etcdr_restore_engine::kubernetes::{ObjectKey, Role};
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, UndeleteVerdict};
 
 use super::InclusionReason;
 use super::candidate::{ObjectContent, UndeleteCandidate};
-use crate::support::object_keys::{RegistryRoot, SERVICES, describe_key, namespace_and_crd_keys};
 use super::live::{LiveClusterState, LiveObject};
 use super::options::Options;
-use crate::support::managed;
+use crate::support::object_keys::{RegistryRoot, SERVICES, describe_key, namespace_and_crd_keys};
 
 mod definitions;
 mod leases;
@@ -171,7 +170,7 @@ impl<'a> UndeletePreflight<'a> {
         candidate: &UndeleteCandidate<'_>,
     ) -> (UndeleteVerdict, Option<Reason>) {
         let origin = candidate.object.inclusion_reason;
-        if is_internal(candidate.key()) {
+        if Role::of(candidate.key()) == Role::Internal {
             let warning = origin == InclusionReason::RequestedName;
             let text =
                 "it is internal state of the API server, which an undelete never writes".to_owned();
@@ -211,16 +210,15 @@ impl<'a> UndeletePreflight<'a> {
         let is_managed = match candidate.object.inclusion_reason {
             InclusionReason::SkippedAsManaged => true,
             InclusionReason::BulkSelection
-                if candidate.content.is_undecodable() && managed::usually_has_controller(&name) =>
+                if candidate.content.is_undecodable() && name.role() == Role::Derived =>
             {
                 let text = "etcdr cannot decode it to check whether a controller recreates it; to \
                             restore it, specify it by name";
                 return Some(Reason::note(ReasonCode::Unchecked, text));
             }
             InclusionReason::BulkSelection => {
-                managed::is_managed_by_kubernetes(&name, || {
-                    candidate.content.decoded_fields.as_deref().cloned()
-                }) || candidate.is_resource("endpoints") && self.has_managed_endpoints(root, &name)
+                candidate.content.is_managed
+                    || candidate.is_resource("endpoints") && self.has_managed_endpoints(root, &name)
             }
             _ => false,
         };

@@ -48,7 +48,7 @@ pub struct Planned {
 pub enum Rejection {
     /// [`Options::force`] is set, but no object was requested by its own name.
     ForceWithoutNames,
-    /// The target is proved unrelated to the backup, and [`Options::allow_other_cluster`] is not
+    /// The target is unrelated to the backup, and [`Options::allow_other_cluster`] is not
     /// set.
     UnrelatedCluster(UndeleteTarget),
     /// Kubernetes is still deleting a namespace or CRD, and would delete the restored objects
@@ -89,8 +89,8 @@ impl Request<'_> {
         }
 
         let target = objects.identity.compare(client, status.cluster_id, encryption).await?;
-        let has_doubtful_target =
-            target.relation == ClusterRelation::Other && !options.allow_other_cluster;
+        let is_other = target.unrelated || target.relation == ClusterRelation::Other;
+        let has_doubtful_target = is_other && !options.allow_other_cluster;
         if has_doubtful_target {
             if target.unrelated && !is_preview {
                 return Ok(Err(Rejection::UnrelatedCluster(target)));
@@ -143,7 +143,8 @@ fn check_quota(sizes: (u64, u64), added: u64, reported: Option<u64>) -> Option<R
 }
 
 fn other_cluster_warning(target: &UndeleteTarget, from: &str) -> Notice {
-    let finding = if target.unrelated { "is not" } else { "has no data which shows that it is" };
+    let finding =
+        if target.unrelated { "has no data which shows that it is" } else { "may not be" };
     NoticeKind::UndeleteOtherCluster.with(format!(
         "the cluster at {} {finding} the cluster that {from} was taken from, or a restore of that \
          cluster; check --endpoints and --cluster",

@@ -11,17 +11,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_node::{Client, Error, WatchEvent};
-use etcdr_restore_engine::kubernetes::facts::{Details, lease_term};
+use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_restore_engine::mvcc::KeyValue;
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd as pb;
 use tokio::time::timeout;
 
 use super::candidate::ObjectContent;
-use crate::support::object_keys::RegistryRoot;
 use super::reads::{get_at_revision, get_key_value};
 use crate::save::watch_gate::WatchGate;
 use crate::support::at_rest::EncryptionConfig;
+use crate::support::object_keys::RegistryRoot;
 
 /// The maximum number of revisions to read after a restart, which limits the load on etcd.
 const MAX_REVISIONS_SINCE_RESTART: i64 = 100_000;
@@ -64,8 +64,7 @@ impl ControllerManager {
 
         // The identity has the form HOST_UUID.
         let host = holder.rsplit_once('_').map(|(host, _)| host.to_owned());
-        let plaintext = encryption.open(&lease.key, &lease.value);
-        let term = lease_term(plaintext.as_deref().unwrap_or(&lease.value));
+        let term = encryption.object(&lease.key, &lease.value).lease_term();
         Ok(Self { host, term, deleted_since_restart })
     }
 

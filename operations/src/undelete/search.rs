@@ -1,23 +1,25 @@
 //! Searches the backups for the deletions of the selected keys, from the newest data to the oldest.
 //!
 //! Within an uninterrupted stretch of the archive, the incidents show each deletion. Elsewhere, a
-//! key that a backup has and the cluster lacks was deleted after that backup, unobserved.
+//! key that a backup has and the cluster lacks was deleted at some time after that backup.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_schemas::SnapshotId;
 
-use super::backups::{Backups, Point};
-use super::loss::{AMBIGUITY_PERIOD, Findings, Loss, NameGroup};
+use super::backups::Backups;
+use super::findings::{AMBIGUITY_PERIOD, Findings};
+use super::loss::{Evidence, Loss, Point, Since};
+use super::names::NameGroup;
 use super::states::KeyStates;
 use crate::Error;
-use crate::archive::HistoryQuestion;
+use crate::archive::reading::changes::ScannedPeriod;
 use crate::archive::reading::gaps::Stretch;
 use crate::archive::reading::incidents::removals::Removals;
 use crate::archive::reading::incidents::{RemovalHistory, read_removals};
-use crate::archive::spans_all_kinds;
+use crate::archive::{HistoryQuestion, spans_all_kinds};
 use crate::support::skipped::SkippedData;
 
 /// The periods of the change archive to search. They start short because most deletions are recent.
@@ -66,29 +68,27 @@ pub(super) async fn find_losses(
 ) -> Result<Findings, Error> {
     let selector = backups.selector.clone();
     loop {
-        let findings = Findings {
-            group: group.clone(),
-            pin: pin.map(str::to_owned),
-            has_archive: !archive.history.period.stretches.is_empty(),
-            losses: Vec::new(),
-            holder: None,
-            is_cut: false,
-            has_quiet_snapshot: false,
-        };
-        let reached = backups.finder.now;
-        let mut walk = Walk { backups, findings, reached, newest: None, claimed: HashSet::new() };
-        let is_finished = walk.visit_all(archive).await?;
-        let findings = walk.findings;
-        if is_finished || backups.selector != selector {
+        let mut pass = Pass::new(backups, &archive.history.period, group, pin);
+        let next = pass.run(archive).await?;
+        let findings = pass.findings;
+        if next != Next::ReadMoreOfArchive || backups.selector != selector {
             return Ok(findings);
         }
         archive.widen(backups).await?;
     }
 }
 
-/// A place at which the search looks for keys.
+/// What a search does after a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stop {
+enum Next {
+    Continue,
+    /// The result depends on an earlier part of the archive than has been read.
+    ReadMoreOfArchive,
+}
+
+/// A stretch of the archive or a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Backup {
     /// A stretch of the archive, by its index.
     Stretch(usize),
     Snapshot(SnapshotId),
@@ -96,8 +96,8 @@ enum Stop {
 
 /// Merges the `stretches`, oldest first, with the `snapshots`, newest first. The result has the
 /// newest data first.
-fn order_stops(stretches: &[Stretch], snapshots: &[SnapshotId]) -> Vec<Stop> {
-    let mut stops = Vec::new();
+fn newest_first(stretches: &[Stretch], snapshots: &[SnapshotId]) -> Vec<Backup> {
+    let mut backups = Vec::new();
     let mut snapshots = snapshots.iter().copied().peekable();
     for (index, stretch) in stretches.iter().enumerate().rev() {
         let is_newer = |id: &SnapshotId| {
@@ -105,12 +105,12 @@ fn order_stops(stretches: &[Stretch], snapshots: &[SnapshotId]) -> Vec<Stop> {
             is_ahead || id.time() > stretch.to && !covers(stretch, *id)
         };
         while let Some(id) = snapshots.next_if(is_newer) {
-            stops.push(Stop::Snapshot(id));
+            backups.push(Backup::Snapshot(id));
         }
-        stops.push(Stop::Stretch(index));
+        backups.push(Backup::Stretch(index));
     }
-    stops.extend(snapshots.map(Stop::Snapshot));
-    stops
+    backups.extend(snapshots.map(Backup::Snapshot));
+    backups
 }
 
 /// Returns `true` if the stretch has every state that the snapshot could show.
@@ -120,228 +120,301 @@ fn covers(stretch: &Stretch, id: SnapshotId) -> bool {
     is_within && has_no_later_change
 }
 
-/// One pass over the stops.
-struct Walk<'w, 'a> {
-    backups: &'w mut Backups<'a>,
+/// One pass over the snapshots and the part of the archive that has been read.
+struct Pass<'p, 'a> {
+    backups: &'p mut Backups<'a>,
     findings: Findings,
     /// The time since which all deletions have been found.
     reached: DateTime<Utc>,
     /// The selected keys in the newest backup, once they have been read.
     newest: Option<Arc<KeyStates>>,
     /// The missing keys that a newer deletion explains.
-    claimed: HashSet<Vec<u8>>,
+    explained: HashSet<Vec<u8>>,
+    /// Whether the current stretch precedes a restore, rollback or reset of the cluster.
+    is_before_break: bool,
+    /// The number of recovery points that were corrupt or could not be rebuilt.
+    unusable_points: usize,
+    /// The end of the last corrupt segment.
+    damaged_until: Option<DateTime<Utc>>,
 }
 
-impl Walk<'_, '_> {
-    /// Returns `false` if the result depends on an earlier part of the archive than has been read.
-    async fn visit_all(&mut self, archive: &mut Archive) -> Result<bool, Error> {
-        let RemovalHistory { period, removals } = &mut archive.history;
-        let newest_lineage = period.stretches.last().map_or(0, |stretch| stretch.lineage);
-        let mut intact: Vec<&Stretch> = Vec::new();
-        let mut covered = Vec::new();
-        let mut is_across_break = false;
+impl<'p, 'a> Pass<'p, 'a> {
+    fn new(
+        backups: &'p mut Backups<'a>,
+        period: &ScannedPeriod,
+        group: &NameGroup,
+        pin: Option<&str>,
+    ) -> Self {
+        let mut findings = Findings::new(group, pin, !period.stretches.is_empty());
+        findings.has_unusable_backup = backups.is_newest_unusable || !period.damaged.is_empty();
+        Self {
+            findings,
+            reached: backups.finder.now,
+            newest: None,
+            explained: HashSet::new(),
+            is_before_break: false,
+            unusable_points: 0,
+            damaged_until: period.damaged_until,
+            backups,
+        }
+    }
 
-        for stop in order_stops(&period.stretches, &self.backups.snapshots) {
-            if self.findings.is_complete(self.reached) || self.is_cut() {
-                return Ok(true);
+    async fn run(&mut self, archive: &mut Archive) -> Result<Next, Error> {
+        let RemovalHistory { period, removals } = &mut archive.history;
+        let selector = self.backups.selector.clone();
+        let mut intact_stretches: Vec<&Stretch> = Vec::new();
+        let mut covered_snapshots = Vec::new();
+
+        for backup in newest_first(&period.stretches, &self.backups.snapshots) {
+            let has_new_meaning = self.backups.selector != selector;
+            if has_new_meaning || self.findings.is_complete(self.reached) || self.check_limit() {
+                return Ok(Next::Continue);
             }
-            match stop {
-                Stop::Snapshot(id) if intact.iter().any(|it| covers(it, id)) => covered.push(id),
-                Stop::Snapshot(id) if self.needs_snapshot(id) => {
-                    self.visit_snapshot(id, is_across_break).await?;
+
+            match backup {
+                Backup::Snapshot(id) => {
+                    if intact_stretches.iter().any(|stretch| covers(stretch, id)) {
+                        covered_snapshots.push(id);
+                    } else if self.needs_snapshot(id) {
+                        self.search_snapshot(id).await?;
+                    }
                 }
-                Stop::Snapshot(_) => {}
-                Stop::Stretch(index) => {
+                Backup::Stretch(index) => {
                     let stretch = &period.stretches[index];
-                    let since = archive.since.filter(|since| stretch.from <= *since);
-                    is_across_break = stretch.lineage != newest_lineage;
-                    // The cluster may have been replaced by one that archives no changes.
-                    if let Some(own) =
-                        self.backups.snapshots.iter().find(|id| covers(stretch, **id))
-                    {
-                        is_across_break |= self.backups.precedes_break(*own).await?;
+                    let read_since = archive.since.filter(|since| stretch.from <= *since);
+                    let unusable_before = self.unusable_points;
+                    self.is_before_break = self.precedes_break(stretch, period).await?;
+
+                    let next = self.search_stretch(stretch, &mut removals[index], read_since);
+                    if next.await? == Next::ReadMoreOfArchive {
+                        return Ok(Next::ReadMoreOfArchive);
                     }
-                    let skipped = self.backups.skipped.len();
-                    let removals = &mut removals[index];
-                    if !self.visit_stretch(stretch, removals, since, is_across_break).await? {
-                        return Ok(false);
-                    }
-                    if period.damaged.is_empty() && self.backups.skipped.len() == skipped {
-                        intact.push(stretch);
+                    if period.damaged.is_empty() && self.unusable_points == unusable_before {
+                        intact_stretches.push(stretch);
                     }
                 }
             }
         }
 
         // Only a snapshot may have the CRD that gives a name its meaning.
-        let selector = self.backups.selector.clone();
-        for id in covered {
-            let has_found = self.findings.holder.is_some() || !self.findings.losses.is_empty();
-            if has_found || !selector.needs_definitions() || selector != self.backups.selector {
+        self.is_before_break = false;
+        for id in covered_snapshots {
+            let is_unresolved = selector.needs_definitions() && self.backups.selector == selector;
+            if !is_unresolved || !self.findings.is_empty() || self.check_limit() {
                 break;
             }
-            if !self.is_cut() {
-                self.visit_snapshot(id, false).await?;
-            }
+            self.search_snapshot(id).await?;
         }
-        Ok(true)
+        Ok(Next::Continue)
     }
 
-    fn is_cut(&mut self) -> bool {
-        self.findings.is_cut |= self.backups.has_reached_limit();
-        self.findings.is_cut
+    /// Returns `true`, and records it, if the search may read no more.
+    fn check_limit(&mut self) -> bool {
+        self.findings.has_reached_limit |= self.backups.has_reached_limit();
+        self.findings.has_reached_limit
     }
 
     /// Returns `true` if a snapshot may change the result. Each is a download, so the search for
     /// further missing keys ends a day back.
     fn needs_snapshot(&self, id: SnapshotId) -> bool {
-        if let Some(primary) = self.findings.primary() {
-            return !self.findings.stands_alone(primary);
+        if let Some(last) = self.findings.last_meant() {
+            return !self.findings.stands_alone(last);
         }
-        let has_found = self.findings.holder.is_some() || !self.findings.losses.is_empty();
-        let can_find_more = self.findings.group.is_wide && self.backups.target.is_some();
-        !has_found || can_find_more && id.time() + AMBIGUITY_PERIOD >= self.backups.finder.now
+        if self.findings.is_empty() {
+            return true;
+        }
+        let is_recent = id.time() + AMBIGUITY_PERIOD >= self.backups.finder.now;
+        is_recent && self.findings.group.is_wide && self.backups.target.is_some()
     }
 
-    async fn visit_snapshot(&mut self, id: SnapshotId, is_across_break: bool) -> Result<(), Error> {
-        let skipped = self.backups.skipped.len();
-        let mut is_quiet = self.findings.primary().is_some();
-        if let Some(mut loss) = self.find_unobserved(Point::Snapshot(id), id.time()).await? {
-            loss.is_across_break = is_across_break || self.backups.precedes_break(id).await?;
-            is_quiet &= !self.findings.qualifies(&loss);
-            self.add(loss);
+    async fn precedes_break(
+        &self,
+        stretch: &Stretch,
+        period: &ScannedPeriod,
+    ) -> Result<bool, Error> {
+        if period.stretches.last().is_some_and(|newest| newest.lineage != stretch.lineage) {
+            return Ok(true);
         }
-        self.findings.has_quiet_snapshot |= is_quiet && self.backups.skipped.len() == skipped;
+        // The cluster may have been replaced by one that archives no changes.
+        match self.backups.snapshots.iter().find(|id| covers(stretch, **id)) {
+            Some(own) => self.backups.precedes_break(*own).await,
+            None => Ok(false),
+        }
+    }
+
+    async fn search_snapshot(&mut self, id: SnapshotId) -> Result<(), Error> {
+        let point = Point::Snapshot(id);
+        if let Some(states) = self.states_at(point).await? {
+            let mut is_quiet = self.findings.last_meant().is_some();
+            if let Some(mut loss) = self.find_missing(point, id.time(), states).await? {
+                is_quiet &= !self.findings.could_be_meant(&loss);
+                loss.since.has_break =
+                    loss.since.has_break || self.backups.precedes_break(id).await?;
+                self.add(loss);
+            }
+            self.findings.has_quiet_snapshot |= is_quiet;
+        }
         self.reached = self.reached.min(id.time());
         Ok(())
     }
 
-    /// Adds the deletions after and within a stretch, which has been read from `since` on, or
-    /// completely. Returns `false` if that is not enough.
-    async fn visit_stretch(
+    /// Adds the deletions after and within a stretch, which has been read from `read_since` on, or
+    /// else completely.
+    async fn search_stretch(
         &mut self,
         stretch: &Stretch,
         removals: &mut Removals,
-        since: Option<DateTime<Utc>>,
-        is_across_break: bool,
-    ) -> Result<bool, Error> {
-        let group = self.findings.group.clone();
-        let mut losses = Loss::observed(&group, removals);
-
-        // A named key that was removed and not written again cannot exist at the end.
-        let last_keys = losses.first().map(|loss| loss.keys.as_slice());
-        let is_gone =
-            last_keys.is_some_and(|it| !it.iter().any(|k| removals.rewritten.contains(k)));
-        if (group.is_wide || !is_gone && self.findings.holder.is_none())
-            && let Some(timeline) = stretch.timelines.last()
-        {
-            let end = Point::Archived(*timeline, stretch.last);
-            if let Some(loss) = self.find_unobserved(end, stretch.to).await? {
-                self.add(Loss { is_across_break, ..loss });
-            }
+        read_since: Option<DateTime<Utc>>,
+    ) -> Result<Next, Error> {
+        let mut losses = Loss::find_archived(&self.findings.group, removals);
+        if self.may_have_keys_at_end(losses.first(), removals) {
+            self.search_end(stretch).await?;
         }
-
-        if let Some(last) = losses.first()
-            && (!self.findings.stands_alone(last) || self.backups.selector.labels.is_some())
-        {
+        if self.needs_last_values(losses.first()) {
             self.backups.complete_facts(removals).await?;
-            losses = Loss::observed(&group, removals);
+            losses = Loss::find_archived(&self.findings.group, removals);
         }
-        let keys = losses.iter().flat_map(|loss| loss.keys.iter().cloned()).collect();
-        let missing = self.backups.missing_keys(keys, self.newest.as_deref()).await?;
-
-        for mut loss in losses {
-            let is_lost = |key: &&Vec<u8>| missing.contains(*key) && !self.claimed.contains(*key);
-            loss.missing = loss.keys.iter().filter(is_lost).cloned().collect();
-            if self.findings.primary().is_none() && self.findings.qualifies(&loss) {
-                match self.check_point(&loss).await? {
-                    // The deletion began before the first change that was read.
-                    PointCheck::Terminating | PointCheck::PartlyTerminating if since.is_some() => {
-                        return Ok(false);
-                    }
-                    PointCheck::Terminating | PointCheck::Unusable => continue,
-                    PointCheck::PartlyTerminating | PointCheck::Intact => {}
-                }
-            }
-            self.add(Loss { is_across_break, ..loss });
+        if self.add_archived(losses, read_since.is_some()).await? == Next::ReadMoreOfArchive {
+            return Ok(Next::ReadMoreOfArchive);
         }
 
-        self.reached = self.reached.min(since.unwrap_or(stretch.from));
+        self.reached = self.reached.min(read_since.unwrap_or(stretch.from));
         if removals.dropped_since.is_some() {
             let oldest = removals.all.first().map_or(self.reached, |removal| removal.last.at);
-            self.findings.is_cut = !self.findings.is_complete(oldest);
-            return Ok(true);
+            self.findings.has_reached_limit = !self.findings.is_complete(oldest);
+        } else if read_since.is_some() && !self.findings.is_complete(self.reached) {
+            return Ok(Next::ReadMoreOfArchive);
         }
-        Ok(since.is_none() || self.findings.is_complete(self.reached))
+        Ok(Next::Continue)
     }
 
-    /// Returns the missing keys that `point` has, if no newer deletion explains them.
-    async fn find_unobserved(
+    /// Returns `false` for a named key that a newer backup has, or that the `last` deletion of a
+    /// stretch has removed for good.
+    fn may_have_keys_at_end(&self, last: Option<&Loss>, removals: &Removals) -> bool {
+        if self.findings.group.is_wide {
+            return true;
+        }
+        if self.findings.newest_backup.is_some() {
+            return false;
+        }
+        let Some(last) = last else { return true };
+        last.deleted_keys().iter().any(|key| removals.rewritten.contains(key))
+    }
+
+    /// Returns `true` if the owners or the labels of the deleted objects could change the choice.
+    fn needs_last_values(&self, last: Option<&Loss>) -> bool {
+        let Some(last) = last else { return false };
+        !self.findings.stands_alone(last) || self.backups.selector.labels.is_some()
+    }
+
+    /// Adds the deletion of the keys that are missing although a stretch ends with them.
+    async fn search_end(&mut self, stretch: &Stretch) -> Result<(), Error> {
+        let Some(timeline) = stretch.timelines.last() else { return Ok(()) };
+        let end = Point::Archived(*timeline, stretch.last);
+        if let Some(states) = self.states_at(end).await?
+            && let Some(loss) = self.find_missing(end, stretch.to, states).await?
+        {
+            self.add(loss);
+        }
+        Ok(())
+    }
+
+    /// Adds the `losses` of a stretch, each with the keys that it has left missing.
+    async fn add_archived(
+        &mut self,
+        losses: Vec<Loss>,
+        has_unread_start: bool,
+    ) -> Result<Next, Error> {
+        let deleted = losses.iter().flat_map(Loss::deleted_keys).cloned().collect();
+        let missing = self.backups.missing_keys(deleted, self.newest.as_deref()).await?;
+
+        for mut loss in losses {
+            loss.missing = loss.deleted_keys().to_vec();
+            loss.missing.retain(|key| missing.contains(key) && !self.explained.contains(key));
+
+            // The point of the deletion to undo must have the keys as they were before it.
+            if self.findings.last_meant().is_none() && self.findings.could_be_meant(&loss) {
+                let Some(states) = self.states_at(loss.point).await? else { continue };
+                let terminating = count_terminating(loss.deleted_keys(), &states);
+                if terminating > 0 && has_unread_start {
+                    return Ok(Next::ReadMoreOfArchive);
+                }
+                if terminating == loss.deleted_keys().len() {
+                    continue;
+                }
+            }
+
+            loss.since = self.since(loss.earliest_start());
+            self.add(loss);
+        }
+        Ok(Next::Continue)
+    }
+
+    /// Returns the deletion of the missing keys that a point has, if no newer one explains them.
+    async fn find_missing(
         &mut self,
         point: Point,
         at: DateTime<Utc>,
+        states: Arc<KeyStates>,
     ) -> Result<Option<Loss>, Error> {
-        let Some(states) = self.backups.states_at(point).await? else { return Ok(None) };
         let newest = Arc::clone(self.newest.get_or_insert_with(|| Arc::clone(&states)));
+        let since = self.since(at);
         let group = &self.findings.group;
 
         let mut keys = HashSet::new();
         for (key, state) in states.iter() {
-            if !state.is_terminating && group.matches(key) && !group.ignores(key) {
-                self.findings.holder.get_or_insert_with(|| point.to_string());
-                if !self.claimed.contains(key) {
-                    keys.insert(key.clone());
-                }
+            if state.is_terminating || !group.matches(key) || group.ignores(key) {
+                continue;
+            }
+            self.findings.newest_backup.get_or_insert((point, since));
+            if !self.explained.contains(key) {
+                keys.insert(key.clone());
             }
         }
+
         let mut missing = Vec::from_iter(self.backups.missing_keys(keys, Some(&newest)).await?);
         if missing.is_empty() {
             return Ok(None);
         }
-
         missing.sort_unstable();
-        let is_short_lived = |key| states.get::<Vec<u8>>(key).is_some_and(|it| it.is_short_lived);
-        // With an archive, a deletion that it lacks is doubtful in any case.
-        let whole = |key: &&Vec<u8>| !self.findings.has_archive && group.lies_within(key);
-        Ok(Some(Loss {
-            point: point.to_string(),
-            from: at,
-            until: self.reached,
-            is_routine: missing.iter().all(is_short_lived),
-            whole: missing.iter().find(whole).cloned(),
-            keys: missing.clone(),
-            missing,
-            ..Loss::default()
-        }))
+
+        // With an archive, the user must confirm any deletion that it lacks.
+        let mut wholes = Vec::new();
+        if !self.findings.has_archive {
+            wholes.extend(missing.iter().filter(|key| group.lies_within(key)).cloned());
+        }
+        let is_routine = missing.iter().all(|key| states[key].is_short_lived);
+        let evidence = Evidence::Missing { from: at, until: self.reached };
+        Ok(Some(Loss { point, evidence, missing, wholes, is_routine, since }))
     }
 
-    /// Checks that the point before an observed deletion has the keys as they were before it.
-    async fn check_point(&mut self, loss: &Loss) -> Result<PointCheck, Error> {
-        let Some(start) = loss.start else { return Ok(PointCheck::Intact) };
-        let point = Point::Archived(start.timeline, Revision(start.revision.0 - 1));
-        let Some(states) = self.backups.states_at(point).await? else {
-            return Ok(PointCheck::Unusable);
-        };
+    /// Returns the selected keys at `point`, or `None` if that is corrupt or cannot be rebuilt.
+    async fn states_at(&mut self, point: Point) -> Result<Option<Arc<KeyStates>>, Error> {
+        let states = self.backups.states_at(point).await?;
+        if states.is_none() {
+            self.unusable_points += 1;
+            self.findings.has_unusable_backup = true;
+        }
+        Ok(states)
+    }
 
-        let is_terminating = |key: &&Vec<u8>| states.get(*key).is_some_and(|it| it.is_terminating);
-        Ok(match loss.keys.iter().filter(is_terminating).count() {
-            0 => PointCheck::Intact,
-            count if count < loss.keys.len() => PointCheck::PartlyTerminating,
-            _ => PointCheck::Terminating,
-        })
+    /// Describes what the pass has met on its way to a point of the time `at`.
+    fn since(&self, at: DateTime<Utc>) -> Since {
+        Since {
+            has_break: self.is_before_break,
+            has_unusable_backup: self.backups.is_newest_unusable
+                || self.unusable_points > 0
+                || self.damaged_until >= Some(at),
+        }
     }
 
     fn add(&mut self, loss: Loss) {
-        self.claimed.extend(loss.missing.iter().cloned());
+        self.explained.extend(loss.missing.iter().cloned());
         self.findings.losses.push(loss);
     }
 }
 
-/// The state of the deleted keys at the point before their deletion.
-enum PointCheck {
-    Intact,
-    PartlyTerminating,
-    Terminating,
-    /// The point is corrupt, or cannot be rebuilt.
-    Unusable,
+/// Returns the number of `keys` whose deletion had begun.
+fn count_terminating(keys: &[Vec<u8>], states: &KeyStates) -> usize {
+    keys.iter().filter_map(|key| states.get(key)).filter(|state| state.is_terminating).count()
 }

@@ -3,31 +3,31 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts};
+use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
-use etcdr_restore_engine::scan::Rows;
-use tokio::task::spawn_blocking;
+use etcdr_schemas::Revision;
 
 use super::adjustments::Adjustments;
 use super::candidate::UndeleteCandidate;
 use super::caused::find_caused;
 use super::identity::SourceIdentity;
-use crate::support::object_keys::{is_pvc_key_with_prefix, namespace_and_crd_keys, pvc_key_prefixes};
-use super::{InclusionReason, SavedObject, Objects, max_object_bytes};
+use super::{InclusionReason, Objects, SavedObject, max_object_bytes};
 use crate::Error;
 use crate::archive::spans_all_kinds;
-use crate::lookup::keyspace::{DatabaseReader, KeyMatches, KeySearch, Keyspace, Values};
+use crate::lookup::keyspace::{KeyMatches, Keyspace, Reader, Record, Selected, Summary};
 use crate::support::at_rest::EncryptionConfig;
 use crate::support::key_prefix::resource_kind_prefix;
-use crate::support::managed;
+use crate::support::object_keys::{
+    is_pvc_key_with_prefix, namespace_and_crd_keys, pvc_key_prefixes,
+};
 
 /// The result of [`read_objects`].
 #[derive(Debug)]
 pub struct ReadObjects {
-    /// The objects. The caller must set [`Objects::from`] and the cluster ID.
+    /// The objects.
     pub objects: Objects,
-    /// The selected keys at the recovery point, without their values.
+    /// The outcome of the search, without its keys.
     pub matches: KeyMatches,
     /// Whether the adjustments have changed the result.
     pub is_adjusted: bool,
@@ -42,149 +42,213 @@ pub struct ReadObjects {
 /// `all_kinds` is set, a namespace or a prefix also selects the objects that controllers manage.
 ///
 /// # Errors
-/// Returns the same errors as [`crate::lookup::keyspace::read`].
+/// Fails if the keyspace cannot be read, if corruption could affect the objects, if the selector is
+/// ambiguous, or if the objects exceed the memory limit.
 pub async fn read_objects(
-    source: Keyspace,
+    keyspace: &Keyspace,
     selector: Selector,
     adjustments: Adjustments,
     all_kinds: bool,
-    encryption: EncryptionConfig,
+    encryption: &EncryptionConfig,
 ) -> Result<ReadObjects, Error> {
-    spawn_blocking(move || {
-        let reader = ObjectReader {
-            mvcc_records: source.open_mvcc_records()?,
-            include_all_kinds: all_kinds,
-            encryption,
-            max_bytes: max_object_bytes(),
+    let max_bytes = max_object_bytes();
+    let limited = keyspace.clone().with_encryption(encryption).with_memory_limit(max_bytes);
+    let read = limited.read(move |reader| {
+        let objects = MemoryLimitedObjects::new(max_bytes);
+        ObjectReader { reader, include_all_kinds: all_kinds, objects }.read(&selector, adjustments)
+    });
+
+    let mut read = read.await?;
+    read.objects.from.clone_from(&keyspace.label);
+    read.objects.identity.cluster_id = keyspace.cluster_id;
+    Ok(read)
+}
+
+/// What is kept of a version of a key.
+#[derive(Clone)]
+struct Kept {
+    content: Content,
+    is_amid_deletion: bool,
+}
+
+#[derive(Clone)]
+enum Content {
+    /// The stored value of a selected object.
+    Value(Vec<u8>),
+    /// Kubernetes manages the object, so it is skipped.
+    Managed,
+    /// The object is not selected, by its key or by its labels.
+    NotSelected,
+    /// The selector has labels, and those of the object cannot be read.
+    UnreadableLabels,
+}
+
+impl Kept {
+    /// `names` are the parts of `selector`.
+    fn of(record: &Record<'_>, selector: &Selector, names: &[Selector], all_kinds: bool) -> Self {
+        if !record.is_selected {
+            return Self::without_value(record);
+        }
+        let object = &record.object;
+        let is_skipped = !all_kinds
+            && object.is_managed()
+            && most_specific_inclusion_reason(names, object.key())
+                == InclusionReason::BulkSelection;
+
+        let content = match &selector.labels {
+            Some(_) if is_skipped => Content::NotSelected,
+            Some(labels) => match labels.matches(object.metadata()) {
+                Some(true) => Content::Value(record.stored.to_vec()),
+                Some(false) => Content::NotSelected,
+                None => Content::UnreadableLabels,
+            },
+            None if is_skipped => Content::Managed,
+            None => Content::Value(record.stored.to_vec()),
         };
-        reader.read(selector, adjustments)
-    })
-    .await?
+        Self { content, is_amid_deletion: object.metadata().is_amid_deletion() }
+    }
+
+    fn without_value(record: &Record<'_>) -> Self {
+        let is_amid_deletion = record.object.metadata().is_amid_deletion();
+        Self { content: Content::NotSelected, is_amid_deletion }
+    }
 }
 
-/// A blocking reader of objects from the records of a recovery point.
-struct ObjectReader {
-    mvcc_records: Rows<DatabaseReader>,
+impl Summary for Kept {
+    fn heap_bytes(&self) -> usize {
+        if let Content::Value(value) = &self.content { value.len() } else { 0 }
+    }
+
+    fn prefers_previous(&self) -> bool {
+        self.is_amid_deletion
+    }
+}
+
+/// Gathers the objects of one request from a recovery point.
+struct ObjectReader<'r, 'k> {
+    reader: &'r Reader<'k>,
     include_all_kinds: bool,
-    encryption: EncryptionConfig,
-    max_bytes: usize,
+    objects: MemoryLimitedObjects,
 }
 
-impl ObjectReader {
-    fn read(&self, selector: Selector, mut adjustments: Adjustments) -> Result<ReadObjects, Error> {
-        let mut matches = self.search(selector)?;
-        let unreadable_labels = matches.retain_labeled(std::slice::from_ref(&self.encryption));
-        let names = matches.selector.split();
-        let mut objects = MemoryLimitedObjects::new(self.max_bytes);
+impl ObjectReader<'_, '_> {
+    fn read(mut self, selector: &Selector, adjustments: Adjustments) -> Result<ReadObjects, Error> {
+        let mut selected = self.collect(selector)?;
+        let matches = KeyMatches::describe(self.reader, &selected)?;
+        let selector = &matches.selector;
+        let names = selector.split();
 
-        for (key, version) in &mut matches.keys {
-            let origin = if version.is_value_omitted {
-                InclusionReason::SkippedAsManaged
-            } else {
-                self.inclusion_reason(&names, key)
+        // The revisions of the requested objects, and of those among them that can cause others.
+        let mut newest_revision = None;
+        let mut causes = BTreeMap::new();
+        let mut unreadable_labels = 0;
+        for (key, version) in &mut selected.keys {
+            let (value, reason) = match &mut version.value.content {
+                Content::Value(value) => {
+                    (std::mem::take(value), self.inclusion_reason(&names, key))
+                }
+                Content::Managed => (Vec::new(), InclusionReason::SkippedAsManaged),
+                Content::NotSelected => continue,
+                Content::UnreadableLabels => {
+                    unreadable_labels += 1;
+                    continue;
+                }
             };
-            objects.add(key, std::mem::take(&mut version.value), version.lease, origin)?;
-        }
-        if !matches.selector.is_whole_namespace() || matches.selector.labels.is_some() {
-            self.add_stateful_set_pvcs(&matches, &mut objects)?;
-        }
-        self.add_namespaces_and_crds(&matches, &mut objects)?;
-        if !(matches.selector.prefix && spans_all_kinds(&matches.selector)) {
-            self.add_caused(&matches, &mut objects)?;
+            self.objects.add(key, value, version.lease, reason)?;
+            newest_revision = newest_revision.max(Some(version.at.main));
+            if reason != InclusionReason::SkippedAsManaged && ObjectKey::parse(key).is_some() {
+                causes.insert(Bytes::copy_from_slice(key), version.at.main);
+            }
         }
 
-        if let Some(labels) = &matches.selector.labels {
-            adjustments.later_values.retain(|key, later| {
-                let value = self.encryption.open(key, &later.value).unwrap_or_default();
-                objects.objects.contains_key(&**key) || labels.matches_object(&value) == Some(true)
-            });
+        if !selector.is_whole_namespace() || selector.labels.is_some() {
+            self.add_stateful_set_pvcs(selector)?;
         }
-        let count = objects.objects.len();
-        objects.objects.retain(|_, object| !adjustments.excludes(object));
-        let is_adjusted = objects.objects.len() < count || !adjustments.later_values.is_empty();
-        for (key, later) in std::mem::take(&mut adjustments.later_values) {
-            let origin = if later.is_dependency && !matches.selector.matches(&key) {
-                InclusionReason::Dependency
-            } else {
-                self.inclusion_reason(&names, &key)
-            };
-            objects.add(&key, later.value, later.lease, origin)?;
+        self.add_namespaces_and_crds(&selected)?;
+        if !(selector.prefix && spans_all_kinds(selector)) {
+            self.add_caused(&causes)?;
         }
-        self.add_namespaces_and_crds(&matches, &mut objects)?;
+        let is_adjusted = self.adjust(selector, &names, adjustments)?;
+        self.add_namespaces_and_crds(&selected)?;
 
-        let mut identity = SourceIdentity::read(&self.mvcc_records, &matches, &self.encryption)?;
-        identity.newest_revision = matches.keys.values().map(|version| version.at.main).max();
+        let mut identity = SourceIdentity::read(self.reader, &selected, &Kept::without_value)?;
+        identity.newest_revision = newest_revision;
 
-        let unmatched =
-            names.iter().filter(|name| !objects.objects.keys().any(|key| name.matches(key)));
+        let all = self.objects.objects;
+        let unmatched = names.iter().filter(|name| !all.keys().any(|key| name.matches(key)));
         let objects = Objects {
             from: String::new(),
             not_found: unmatched.map(Selector::to_string).collect(),
-            all: objects.objects.into_values().collect(),
-            unread: matches.unread.clone(),
+            all: all.into_values().collect(),
+            unread: self.reader.unread().ranges().to_vec(),
             identity,
         };
         Ok(ReadObjects { objects, matches, is_adjusted, unreadable_labels })
     }
 
     /// Finds the keys that match `selector`, omitting the values of objects that will be skipped.
-    fn search(&self, selector: Selector) -> Result<KeyMatches, Error> {
-        let Self { encryption, include_all_kinds, .. } = self;
-        let names = selector.split();
-        let omits_value = |row: &KeyValue<'_>| {
-            !include_all_kinds
-                && is_managed(row, encryption)
-                && most_specific_inclusion_reason(&names, row.key) == InclusionReason::BulkSelection
-        };
-        let search = KeySearch {
-            values: Values::All,
-            max_buffered_bytes: self.max_bytes,
-            omits_value: &omits_value,
-            skips_version: &|row| encryption.metadata(row.key, row.value).is_amid_deletion(),
-        };
-        search.run(&self.mvcc_records, selector)
+    fn collect(&self, selector: &Selector) -> Result<Selected<Kept>, Error> {
+        let (names, all_kinds) = (selector.split(), self.include_all_kinds);
+        self.reader.collect(selector, &|record| Kept::of(record, selector, &names, all_kinds))
     }
 
-    /// Adds the objects that Kubernetes or Helm would delete along with the selected ones.
-    fn add_caused(
-        &self,
-        matches: &KeyMatches,
-        objects: &mut MemoryLimitedObjects,
-    ) -> Result<(), Error> {
-        let Self { mvcc_records, include_all_kinds, encryption, .. } = self;
-        let mut selected = BTreeMap::new();
-        for (key, version) in &matches.keys {
-            if ObjectKey::parse(key).is_some() && !version.is_value_omitted {
-                selected.insert(Bytes::copy_from_slice(key), version.at.main);
-            }
+    /// Turns the objects at the recovery point into those of the incident. Returns `true` if they
+    /// differ.
+    fn adjust(
+        &mut self,
+        selector: &Selector,
+        names: &[Selector],
+        mut adjustments: Adjustments,
+    ) -> Result<bool, Error> {
+        let mut later_values = std::mem::take(&mut adjustments.later_values);
+        if let Some(labels) = &selector.labels {
+            later_values.retain(|key, later| {
+                let object = self.reader.encryption().object(key, &later.value);
+                self.objects.contains(key) || labels.matches(object.metadata()) == Some(true)
+            });
         }
-        if selected.is_empty() {
+
+        let count = self.objects.objects.len();
+        self.objects.objects.retain(|_, object| !adjustments.excludes(object));
+        let is_adjusted = self.objects.objects.len() < count || !later_values.is_empty();
+
+        for (key, later) in later_values {
+            let reason = if later.is_dependency && !selector.matches(&key) {
+                InclusionReason::Dependency
+            } else {
+                self.inclusion_reason(names, &key)
+            };
+            self.objects.add(&key, later.value, later.lease, reason)?;
+        }
+        Ok(is_adjusted)
+    }
+
+    /// Adds the objects that Kubernetes or Helm would delete along with the `causes`.
+    fn add_caused(&mut self, causes: &BTreeMap<Bytes, Revision>) -> Result<(), Error> {
+        if causes.is_empty() {
             return Ok(());
         }
-        let mut caused = find_caused(mvcc_records, &selected, *include_all_kinds, encryption)?;
-        for version in matches.keys.values() {
-            caused.remove(&version.at);
-        }
+        let (encryption, all_kinds) = (self.reader.encryption(), self.include_all_kinds);
+        let objects = &self.objects;
+        let caused = find_caused(self.reader, causes, all_kinds, &|key| objects.contains(key))?;
         if caused.is_empty() {
             return Ok(());
         }
 
         let bulk = self.inclusion_reason(&[], &[]);
         let choose = |at: RowKey, row: &KeyValue<'_>| {
-            let cause = caused.get(&at)?.clone();
-            let (value, origin) = if !include_all_kinds && is_managed(row, encryption) {
-                (Vec::new(), InclusionReason::SkippedAsManaged)
+            let cause = Some(caused.get(&at)?.clone());
+            let object = if !all_kinds && encryption.object(row.key, row.value).is_managed() {
+                new_object(row.key, Vec::new(), row.lease, InclusionReason::SkippedAsManaged)
             } else {
-                (row.value.to_vec(), bulk)
+                new_object(row.key, row.value.to_vec(), row.lease, bulk)
             };
-            let object =
-                SavedObject { cause: Some(cause), ..new_object(row.key, value, row.lease, origin) };
-            Some((object, row.value.len()))
+            Some((SavedObject { cause, ..object }, row.value.len()))
         };
         let mut result = Ok(());
-        mvcc_records.select(&choose, &mut |object: SavedObject| {
-            if result.is_ok() && !objects.objects.contains_key(&object.key) {
-                result = objects.insert(object);
+        self.reader.visit(&[Selector::every_object()], &choose, &mut |object| {
+            if result.is_ok() {
+                result = self.objects.insert(object);
             }
         })?;
         result
@@ -203,15 +267,11 @@ impl ObjectReader {
 
     /// Adds the PersistentVolumeClaims of the selected StatefulSets. A StatefulSet that is restored
     /// without its claims would create new, empty ones.
-    fn add_stateful_set_pvcs(
-        &self,
-        matches: &KeyMatches,
-        objects: &mut MemoryLimitedObjects,
-    ) -> Result<(), Error> {
+    fn add_stateful_set_pvcs(&mut self, selector: &Selector) -> Result<(), Error> {
         let mut prefixes = Vec::new();
-        for object in objects.objects.values() {
+        for object in self.objects.objects.values() {
             if ObjectKey::parse(&object.key).is_some_and(|name| name.resource == "statefulsets")
-                && let candidate = UndeleteCandidate::new(object, &self.encryption)
+                && let candidate = UndeleteCandidate::new(object, self.reader.encryption())
                 && let Some((root, name)) = candidate.parsed_key
                 && let Details::StatefulSet(templates) = candidate.content.details()
             {
@@ -220,55 +280,44 @@ impl ObjectReader {
         }
 
         // Skip the claims that a requested prefix already covers.
-        prefixes.retain(|prefix| !(matches.selector.prefix && matches.selector.matches(prefix)));
+        prefixes.retain(|prefix| !(selector.prefix && selector.matches(prefix)));
         if prefixes.is_empty() {
             return Ok(());
         }
 
         let keys = prefixes.iter().map(|prefix| prefix.to_vec()).collect();
-        let claims = self.search(Selector { keys, prefix: true, ..Selector::default() })?;
+        let claims = self.collect(&Selector { keys, prefix: true, ..Selector::default() })?;
         for (key, version) in claims.keys {
-            let is_claim = prefixes.iter().any(|prefix| is_pvc_key_with_prefix(&key, prefix));
-            if is_claim && !matches.keys.contains_key(&key) {
-                objects.add(&key, version.value, version.lease, InclusionReason::Dependency)?;
+            if let Content::Value(value) = version.value.content
+                && prefixes.iter().any(|prefix| is_pvc_key_with_prefix(&key, prefix))
+                && !self.objects.contains(&key)
+            {
+                self.objects.add(&key, value, version.lease, InclusionReason::Dependency)?;
             }
         }
         Ok(())
     }
 
-    /// Adds the namespaces and CRDs that the selected objects need.
-    fn add_namespaces_and_crds(
-        &self,
-        matches: &KeyMatches,
-        objects: &mut MemoryLimitedObjects,
-    ) -> Result<(), Error> {
+    /// Adds the namespaces and CRDs that the objects need.
+    fn add_namespaces_and_crds(&mut self, selected: &Selected<Kept>) -> Result<(), Error> {
         let mut needed: BTreeSet<_> =
-            objects.objects.keys().flat_map(|key| namespace_and_crd_keys(key)).collect();
-        needed.retain(|key| !objects.objects.contains_key(key));
-        let versions: Vec<_> = needed
-            .iter()
-            .filter_map(|key| matches.namespaces_and_crds.get_key_value(&**key))
-            .collect();
-        if versions.iter().map(|(_, it)| it.value_size).sum::<u64>() > self.max_bytes as u64 {
-            return Err(Error::TooMuch { most: self.max_bytes });
-        }
+            self.objects.objects.keys().flat_map(|key| namespace_and_crd_keys(key)).collect();
+        needed.retain(|key| !self.objects.contains(key));
+        let versions = self.reader.containers(selected, needed, &Kept::without_value)?;
 
-        let records = versions.iter().map(|(_, version)| version.at).collect();
-        let mut values = self.mvcc_records.values(&records)?;
+        let max_bytes = self.objects.max_bytes;
+        if versions.values().map(|version| version.value_size).sum::<u64>() > max_bytes as u64 {
+            return Err(Error::TooMuch { most: max_bytes });
+        }
+        let records = versions.values().map(|version| version.at).collect();
+        let mut values = self.reader.rows().values(&records)?;
         for (key, version) in versions {
             if let Some(value) = values.remove(&version.at) {
-                objects.add(key, value, version.lease, InclusionReason::Dependency)?;
+                self.objects.add(&key, value, version.lease, InclusionReason::Dependency)?;
             }
         }
         Ok(())
     }
-}
-
-/// Returns `true` if Kubernetes manages the object in a record.
-fn is_managed(row: &KeyValue<'_>, encryption: &EncryptionConfig) -> bool {
-    let Some(name) = ObjectKey::parse(row.key) else { return false };
-    let decode = || ObjectFacts::decode(&name, &encryption.open(row.key, row.value)?);
-    managed::is_managed_by_kubernetes(&name, decode)
 }
 
 /// Returns the most specific way in which the requested names select a key.
@@ -294,7 +343,12 @@ fn prefix_selects_kind(prefix: &[u8], key: &[u8]) -> bool {
     ObjectKey::parse(key).is_none() || prefix.len() + 1 >= resource_kind_prefix(key).len()
 }
 
-fn new_object(key: &[u8], value: Vec<u8>, lease: i64, inclusion_reason: InclusionReason) -> SavedObject {
+fn new_object(
+    key: &[u8],
+    value: Vec<u8>,
+    lease: i64,
+    inclusion_reason: InclusionReason,
+) -> SavedObject {
     let key = Bytes::copy_from_slice(key);
     SavedObject { key, value: value.into(), inclusion_reason, had_lease: lease != 0, cause: None }
 }
@@ -311,6 +365,10 @@ impl MemoryLimitedObjects {
         Self { objects: BTreeMap::new(), memory_bytes: 0, max_bytes }
     }
 
+    fn contains(&self, key: &[u8]) -> bool {
+        self.objects.contains_key(key)
+    }
+
     fn add(
         &mut self,
         key: &[u8],
@@ -322,7 +380,8 @@ impl MemoryLimitedObjects {
     }
 
     fn insert(&mut self, object: SavedObject) -> Result<(), Error> {
-        self.memory_bytes += SavedObject::estimated_memory_bytes(object.key.len() + object.value.len());
+        self.memory_bytes +=
+            SavedObject::estimated_memory_bytes(object.key.len() + object.value.len());
         if self.memory_bytes > self.max_bytes {
             return Err(Error::TooMuch { most: self.max_bytes });
         }

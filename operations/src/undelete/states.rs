@@ -1,16 +1,14 @@
 //! Reads which of the selected keys exist at a recovery point, without keeping their values.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use etcdr_restore_engine::kubernetes::{LabelSelector, ObjectKey, ObjectKind, Selector};
+use etcdr_restore_engine::kubernetes::{Role, Selector};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
-use etcdr_restore_engine::scan::Rows;
 
-use crate::support::object_keys::namespace_and_crd_keys;
 use crate::Error;
-use crate::archive::reading::incidents::removals::{KeyFacts, is_routinely_deleted};
-use crate::lookup::keyspace::{DatabaseReader, Keyspace, KnownDeletions};
-use crate::support::at_rest::EncryptionConfig;
+use crate::archive::reading::incidents::removals::KeyFacts;
+use crate::lookup::keyspace::{KnownDeletions, Reader, Record, Selected, Summary};
+use crate::support::object_keys::namespace_and_crd_keys;
 
 /// The selected keys at a recovery point.
 pub(super) type KeyStates = BTreeMap<Vec<u8>, KeyState>;
@@ -25,107 +23,72 @@ pub(super) struct KeyState {
     lacks_labels: bool,
 }
 
-/// Returns the selected keys, and the deletions that the key index led to. Resolves the custom
-/// kinds in `selector` with the CRDs of `source`.
-pub(super) fn read_states(
-    source: &Keyspace,
-    selector: &mut Selector,
-    encryption: &EncryptionConfig,
-) -> Result<(KeyStates, KnownDeletions), Error> {
-    let needs_definitions = selector.needs_definitions();
-    let choose = |at: RowKey, row: &KeyValue<'_>| {
-        let object = ObjectKey::parse(row.key);
-        let is_definition = object.is_some_and(|object| object.is_definition());
-        let is_container = is_definition || object.is_some_and(|object| object.is_namespace());
-        if !is_container && !selector.matches(row.key) {
-            return None;
-        }
+/// The result of [`read_states`].
+#[derive(Default)]
+pub(super) struct PointStates {
+    /// The selector, with its custom kinds resolved.
+    pub(super) selector: Selector,
+    pub(super) states: KeyStates,
+    pub(super) deletions: KnownDeletions,
+}
 
-        let mut found = None;
-        if !at.tombstone {
-            let metadata = encryption.metadata(row.key, row.value);
-            let facts = KeyFacts::new(&metadata, row.lease, selector.labels.as_ref());
-            let state = KeyState {
-                is_terminating: metadata.has_deletion_begun(),
-                is_short_lived: is_routinely_deleted(row.key) || facts.is_short_lived(),
-                lacks_labels: facts.lacks_labels,
-            };
-            let is_wanted = is_definition && needs_definitions;
-            let kind = if is_wanted { ObjectKind::defined_by(row.value) } else { None };
-            found = Some((state, kind.map(Box::new)));
+impl KeyState {
+    fn of(record: &Record<'_>, selector: &Selector) -> Self {
+        let metadata = record.object.metadata();
+        let facts = KeyFacts::new(metadata, record.lease, selector.labels.as_ref());
+        let is_routine_kind = Role::of(record.object.key()).is_routinely_deleted();
+        Self {
+            is_terminating: metadata.has_deletion_begun(),
+            is_short_lived: is_routine_kind || facts.is_short_lived(),
+            lacks_labels: facts.lacks_labels,
         }
-        Some(((row.key.to_vec(), found), row.key.len()))
-    };
-
-    let mut all = BTreeMap::new();
-    let mut take = |(key, found)| match found {
-        Some(found) => drop(all.insert(key, found)),
-        None => drop(all.remove(&key)),
-    };
-    let mut deletions = KnownDeletions::new();
-    let rows = source.open_mvcc_records()?;
-    if let Some(records) = look_up_with_containers(source, &rows, selector) {
-        for (at, message) in records {
-            if let Some((chosen, _)) = KeyValue::parse(&message).and_then(|row| choose(at, &row)) {
-                if at.tombstone {
-                    deletions.insert(chosen.0.clone(), at);
-                }
-                take(chosen);
-            }
-        }
-    } else {
-        rows.select(&choose, &mut take)?;
     }
+}
 
-    // Words that are both keys and kinds mean the keys if those exist.
-    if selector.keys.is_empty() || !selector.keys.iter().all(|key| all.contains_key(key)) {
-        let kinds: Vec<_> = all.values().filter_map(|(_, kind)| kind.as_deref()).collect();
-        selector.resolve(&kinds)?;
-    }
+impl Summary for KeyState {}
 
-    let is_terminating = |key: &[u8]| all.get(key).is_some_and(|(state, _)| state.is_terminating);
+/// Returns the keys that `selector` matches and that may have its labels.
+pub(super) fn read_states(reader: &Reader<'_>, selector: &Selector) -> Result<PointStates, Error> {
+    let summarize = |record: &Record<'_>| KeyState::of(record, selector);
+    let selected = reader.collect(selector, &summarize)?;
+    let needed: BTreeSet<_> =
+        selected.keys.keys().flat_map(|key| namespace_and_crd_keys(key)).collect();
+    let mut terminating = reader.containers(&selected, needed, &summarize)?;
+    terminating.retain(|_, version| version.value.is_terminating);
+
+    let Selected { selector, keys, deletions, .. } = selected;
     let mut states = KeyStates::new();
-    for (key, (state, _)) in &all {
-        if selector.matches(key) && !state.lacks_labels {
-            let in_terminating = namespace_and_crd_keys(key).iter().any(|it| is_terminating(it));
-            let is_terminating = state.is_terminating || in_terminating;
-            states.insert(key.clone(), KeyState { is_terminating, ..*state });
+    for (key, version) in keys {
+        let mut state = version.value;
+        for container in namespace_and_crd_keys(&key) {
+            state.is_terminating |= terminating.contains_key(&container[..]);
+        }
+        if !state.lacks_labels {
+            states.insert(key, state);
         }
     }
-    Ok((states, deletions))
+    Ok(PointStates { selector, states, deletions })
 }
 
-/// Looks up named keys, their namespaces and their CRDs in the key index, if that is possible.
-fn look_up_with_containers(
-    source: &Keyspace,
-    rows: &Rows<DatabaseReader>,
-    selector: &Selector,
-) -> Option<Vec<(RowKey, Vec<u8>)>> {
-    let mut records = source.search_index(rows, selector).filter(|it| it.is_exhaustive)?.records;
-    let containers = records.keys().flat_map(|key| namespace_and_crd_keys(key));
-    let keys: Vec<_> = containers.map(|key| key.to_vec()).collect();
-    if !keys.is_empty() {
-        records
-            .extend(source.search_index(rows, &Selector { keys, ..Selector::default() })?.records);
-    }
-    Some(records.into_values().collect())
-}
-
-/// Returns the facts of those `keys` that exist in `rows`.
+/// Returns the facts of the last values of `keys`, which are objects or match `selector`.
 pub(super) fn read_facts(
-    rows: &Rows<DatabaseReader>,
+    reader: &Reader<'_>,
     keys: &HashSet<Vec<u8>>,
-    labels: Option<&LabelSelector>,
-    encryption: &EncryptionConfig,
+    selector: &Selector,
 ) -> Result<HashMap<Vec<u8>, KeyFacts>, Error> {
+    let encryption = reader.encryption();
     let choose = |at: RowKey, row: &KeyValue<'_>| {
         if at.tombstone || !keys.contains(row.key) {
             return None;
         }
-        let facts = KeyFacts::new(&encryption.metadata(row.key, row.value), row.lease, labels);
+        let object = encryption.object(row.key, row.value);
+        let mut facts = KeyFacts::new(object.metadata(), row.lease, selector.labels.as_ref());
+        facts.claim = object.bound_claim().map(Box::new);
         Some(((row.key.to_vec(), facts), row.key.len()))
     };
+
     let mut found = HashMap::new();
-    rows.select(&choose, &mut |(key, facts)| drop(found.insert(key, facts)))?;
+    let needed = [selector.clone(), Selector::every_object()];
+    reader.visit(&needed, &choose, &mut |(key, facts)| drop(found.insert(key, facts)))?;
     Ok(found)
 }

@@ -5,7 +5,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use etcdr_node::{Client, Error, GuardedChange};
-use etcdr_restore_engine::kubernetes::{ObjectKey, is_internal};
+use etcdr_restore_engine::kubernetes::{ObjectKey, Role};
 use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::report::undelete::{
     ObjectVerdict, Reason, ReasonCode, UndeleteVerdict, UndoEntry, WriteResult,
@@ -65,7 +65,7 @@ async fn revert_entry(
         let reason = Reason::warning(ReasonCode::UndoIncomplete, text);
         Ok(object_verdict(&key, UndeleteVerdict::Blocked, vec![reason]))
     };
-    if key.is_empty() || is_internal(&key) {
+    if key.is_empty() || Role::of(&key) == Role::Internal {
         return blocked("the receipt contains an invalid key");
     }
 

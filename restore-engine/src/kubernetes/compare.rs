@@ -58,10 +58,7 @@ impl<R: ReadAt> ComparedState<'_, R> {
             return added.select(changes.after, &NoProgress, choose, take);
         }
 
-        let unread = (self.open)()?.select(choose, take)?;
-        if !unread.is_empty() {
-            return Err(Error::Damaged { findings: Vec::new() });
-        }
+        (self.open)()?.select(choose, take)?;
         Ok(None)
     }
 }
@@ -125,6 +122,7 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
             None => (self.before.open)()?.last_revision()?,
         };
         let mut key_count = 0;
+        let mut is_confirmed = false;
         let mut deferred = vec![KeyPartition::ALL];
         while let Some(partition) = deferred.pop() {
             let is_recent = |_, _, revision| revision > last_before;
@@ -140,8 +138,9 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
             let mut before =
                 self.scan(self.before, after.partition, &mut deferred, &is_replaced)?;
             // After the scan of the snapshot, this lookup usually needs no download.
-            if let Some(repeated) = &after.repeated {
+            if !is_confirmed && let Some(repeated) = &after.repeated {
                 (self.before.open)()?.confirm(repeated)?;
+                is_confirmed = true;
             }
             if before.partition != after.partition {
                 after.partition = before.partition;

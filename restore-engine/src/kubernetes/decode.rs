@@ -10,7 +10,6 @@ use serde_json::{Map, Value as Json};
 
 use super::cbor;
 use super::fields::{Field, Message, Omit, Shape, ValueType};
-use super::message::StoredObject;
 use crate::format::fields::{ProtobufFields, ProtobufValue};
 
 /// The maximum number of protobuf fields in an object. Two stored bytes can become a JSON object,
@@ -41,23 +40,16 @@ pub struct DecodedObject {
     pub is_unknown_kind: bool,
 }
 
-/// Decodes a plaintext value. Returns `None` unless it is an intact object in a known encoding.
-#[must_use]
-pub fn decode(value: &[u8], unknown: UnknownFields) -> Option<DecodedObject> {
-    let (api_version, kind, object) = match StoredObject::parse(value)? {
-        StoredObject::Json(json) => {
-            return Some(DecodedObject {
-                json,
-                unknown_fields: Vec::new(),
-                is_unknown_kind: false,
-            });
-        }
-        StoredObject::Protobuf { api_version, kind, object } => (api_version, kind, object),
-    };
-
-    let message = Message::of_kind(&api_version, &kind);
+/// Decodes a protobuf object. Returns `None` if it is malformed or exceeds a limit.
+pub(super) fn decode_protobuf(
+    api_version: &str,
+    kind: &str,
+    object: &[u8],
+    unknown: UnknownFields,
+) -> Option<DecodedObject> {
+    let message = Message::of_kind(api_version, kind);
     let mut decoder = Decoder { unknown, unknown_fields: Vec::new(), path: Vec::new(), fields: 0 };
-    let mut json = decoder.message(message.unwrap_or_else(Message::metadata_only), &object)?;
+    let mut json = decoder.message(message.unwrap_or_else(Message::metadata_only), object)?;
     json.insert("apiVersion".into(), api_version.into());
     json.insert("kind".into(), kind.into());
     Some(DecodedObject {
@@ -286,7 +278,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::kubernetes::Object;
     use crate::kubernetes::message::encode::{envelope, message};
+
+    fn decode(value: &[u8], unknown: UnknownFields) -> Option<DecodedObject> {
+        Object::plain(b"", value).decode(unknown)
+    }
 
     fn check(api_version: &str, kind: &str, object: &[u8], mut expected: Json) -> Vec<String> {
         expected["apiVersion"] = api_version.into();

@@ -2,10 +2,8 @@
 
 use chrono::{DateTime, Utc};
 
-use super::ObjectKey;
-use super::message::{FieldValue, StoredObject};
-
-const MAX_OWNER_REFERENCES: usize = 64;
+use super::message::FieldValue;
+use super::{Object, ObjectKey, Owner};
 
 /// The decoded fields of an object.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,23 +20,6 @@ pub struct ObjectFacts {
     pub owners: Vec<Owner>,
     /// The fields that are specific to the object's kind.
     pub details: Details,
-}
-
-/// An owner reference.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Owner {
-    /// The owner's API group; empty for the core group.
-    pub group: String,
-    /// The owner's API version, without the group.
-    pub version: String,
-    /// The owner's kind.
-    pub kind: String,
-    /// The owner's name.
-    pub name: String,
-    /// The owner's UID.
-    pub uid: String,
-    /// Whether the owner is the managing controller.
-    pub is_controller: bool,
 }
 
 /// A reference to a namespaced object.
@@ -90,8 +71,6 @@ pub enum Details {
     StatefulSet(Vec<String>),
     /// A CustomResourceDefinition.
     Definition(Definition),
-    /// An EndpointSlice, with the value of its `managed-by` label.
-    EndpointSlice(String),
     /// An IPAddress, with the object that it is allocated to.
     IpAddress(Reference),
     /// A ServiceCIDR or an allocation bitmap, with its ranges.
@@ -125,42 +104,6 @@ pub struct CronSchedule {
     pub starting_deadline_seconds: Option<u64>,
     /// The time of the last run that the status records, or else the creation time.
     pub last_scheduled: Option<DateTime<Utc>>,
-}
-
-impl Task {
-    /// Decodes a plaintext value. Returns `None` unless it is a CronJob or a pod that runs to
-    /// completion.
-    #[must_use]
-    pub fn decode(key: &ObjectKey<'_>, value: &[u8]) -> Option<Self> {
-        if key.group.is_some() || !matches!(key.resource, "cronjobs" | "pods") {
-            return None;
-        }
-        let document = StoredObject::parse(value)?;
-        let object = document.root();
-        let spec = object.get("spec");
-        if key.resource == "pods" {
-            let policy = spec.get("restartPolicy").bytes();
-            return matches!(policy, b"Never" | b"OnFailure").then_some(Self::Once);
-        }
-
-        let deadline = spec.get("startingDeadlineSeconds");
-        let last_run = object.get("status").get("lastScheduleTime").time();
-        let created = object.get("metadata").get("creationTimestamp").time();
-        Some(Self::Scheduled(CronSchedule {
-            expression: spec.get("schedule").text(),
-            time_zone: spec.get("timeZone").text(),
-            starting_deadline_seconds: deadline.is_present().then(|| deadline.number()),
-            last_scheduled: last_run.or(created),
-        }))
-    }
-}
-
-/// Returns the time at which a plaintext Lease was last renewed, and its duration in seconds.
-#[must_use]
-pub fn lease_term(value: &[u8]) -> Option<(DateTime<Utc>, u64)> {
-    let document = StoredObject::parse(value)?;
-    let spec = document.root().get("spec");
-    Some((spec.get("renewTime").time()?, spec.get("leaseDurationSeconds").number()))
 }
 
 /// The fields of a PersistentVolume.
@@ -206,39 +149,64 @@ pub struct Definition {
     pub stored_versions: Vec<String>,
 }
 
-impl ObjectFacts {
-    /// Decodes a plaintext value. Returns `None` unless it is an object in a known encoding.
+impl Object<'_> {
+    /// Returns the facts of the object, or `None` unless it has a key of Kubernetes and a known
+    /// encoding.
     #[must_use]
-    pub fn decode(key: &ObjectKey<'_>, value: &[u8]) -> Option<Self> {
-        let document = StoredObject::parse(value)?;
-        let (api_version, kind) = document.type_meta();
-        let metadata = document.root().get("metadata");
-
-        Some(Self {
+    pub fn facts(&self) -> Option<ObjectFacts> {
+        let name = self.name()?;
+        let [api_version, kind] = self.type_meta()?.map(FieldValue::text);
+        let metadata = self.metadata();
+        Some(ObjectFacts {
             api_version,
             kind,
-            uid: metadata.get("uid").text(),
-            is_terminating: metadata.get("deletionTimestamp").is_present(),
-            owners: metadata
-                .list_items("ownerReferences")
-                .take(MAX_OWNER_REFERENCES)
-                .map(decode_owner_reference)
-                .collect(),
-            details: decode_kind_details(key, document.root()),
+            uid: metadata.uid.clone(),
+            is_terminating: metadata.is_being_deleted(),
+            owners: metadata.owners.clone(),
+            details: decode_kind_details(&name, self.root()?),
         })
     }
-}
 
-fn decode_owner_reference(reference: FieldValue<'_>) -> Owner {
-    let api_version = reference.get("apiVersion").text();
-    let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
-    Owner {
-        group: group.to_owned(),
-        version: version.to_owned(),
-        kind: reference.get("kind").text(),
-        name: reference.get("name").text(),
-        uid: reference.get("uid").text(),
-        is_controller: reference.get("controller").is_true(),
+    /// Returns the task of a CronJob, or of a pod that runs to completion.
+    #[must_use]
+    pub fn task(&self) -> Option<Task> {
+        let name = self.name()?;
+        if name.group.is_some() || !matches!(name.resource, "cronjobs" | "pods") {
+            return None;
+        }
+        let object = self.root()?;
+        let spec = object.get("spec");
+        if name.resource == "pods" {
+            let policy = spec.get("restartPolicy").bytes();
+            return matches!(policy, b"Never" | b"OnFailure").then_some(Task::Once);
+        }
+
+        let deadline = spec.get("startingDeadlineSeconds");
+        let last_run = object.get("status").get("lastScheduleTime").time();
+        let created = object.get("metadata").get("creationTimestamp").time();
+        Some(Task::Scheduled(CronSchedule {
+            expression: spec.get("schedule").text(),
+            time_zone: spec.get("timeZone").text(),
+            starting_deadline_seconds: deadline.is_present().then(|| deadline.number()),
+            last_scheduled: last_run.or(created),
+        }))
+    }
+
+    /// Returns the time at which a Lease was last renewed, and its duration in seconds.
+    #[must_use]
+    pub fn lease_term(&self) -> Option<(DateTime<Utc>, u64)> {
+        let spec = self.root()?.get("spec");
+        Some((spec.get("renewTime").time()?, spec.get("leaseDurationSeconds").number()))
+    }
+
+    /// Returns the claim that a PersistentVolume is or was bound to.
+    #[must_use]
+    pub fn bound_claim(&self) -> Option<Reference> {
+        let name = self.name()?;
+        if (name.group, name.resource) != (None, "persistentvolumes") {
+            return None;
+        }
+        decode_object_reference(self.root()?.get("spec").get("claimRef"))
     }
 }
 
@@ -276,9 +244,6 @@ fn decode_kind_details(key: &ObjectKey<'_>, object: FieldValue<'_>) -> Details {
             let name = |template: FieldValue<'_>| template.get("metadata").get("name").text();
             Details::StatefulSet(spec.list_items("volumeClaimTemplates").map(name).collect())
         }
-        (None, "endpointslices") => Details::EndpointSlice(
-            metadata.map_text("labels", "endpointslice.kubernetes.io/managed-by"),
-        ),
         (None, "ipaddresses") => {
             Details::IpAddress(decode_object_reference(spec.get("parentRef")).unwrap_or_default())
         }
@@ -367,7 +332,7 @@ mod tests {
     use crate::kubernetes::message::encode::{self, message};
 
     fn decode(path: &str, value: &[u8]) -> Option<ObjectFacts> {
-        ObjectFacts::decode(&ObjectKey::parse(format!("/registry/{path}").as_bytes())?, value)
+        Object::plain(format!("/registry/{path}").as_bytes(), value).facts()
     }
 
     /// Wraps an object in the envelope of the kind that is stored under `path`, without a version.
@@ -481,9 +446,9 @@ mod tests {
             ),
         ];
         for (path, protobuf, json, expected) in cases {
-            let key = ObjectKey::parse(path.as_bytes()).unwrap();
-            assert_eq!(Task::decode(&key, &envelope(path, &protobuf)), expected);
-            assert_eq!(Task::decode(&key, json.to_string().as_bytes()), expected);
+            for value in [envelope(path, &protobuf), json.to_string().into_bytes()] {
+                assert_eq!(Object::plain(path.as_bytes(), &value).task(), expected);
+            }
         }
     }
 
@@ -493,7 +458,7 @@ mod tests {
             let object = message(&[(1, &metadata), (2, &spec), (3, &spec)]);
             for path in ["services/specs/a/b", "persistentvolumes/v", "jobs/a/b", "secrets/a/b"] {
                 let facts = decode(path, &envelope(path, &object)).unwrap();
-                prop_assert!(facts.owners.len() <= MAX_OWNER_REFERENCES);
+                prop_assert!(facts.owners.len() <= 64);
             }
         }
     }

@@ -135,18 +135,6 @@ pub(crate) fn is_api_server_lease_key(key: &[u8]) -> bool {
     restore_action_for_key(key) == Some(RestoreKeyAction::Exclude)
 }
 
-/// Returns `true` if `key` holds internal API server state rather than an API object.
-#[must_use]
-pub fn is_internal(key: &[u8]) -> bool {
-    // The allocation bitmaps of ClusterIPs and node ports.
-    let is_allocation = |prefix: &&str| {
-        key.strip_prefix(prefix.as_bytes()).is_some_and(|rest| rest.starts_with(b"ranges/"))
-    };
-    key == COMPACT_REV_KEY.as_bytes()
-        || is_api_server_lease_key(key)
-        || PREFIXES.iter().any(is_allocation)
-}
-
 /// Returns the way in which a restore handles `key`, or `None` if no rule matches.
 pub(crate) fn restore_action_for_key(key: &[u8]) -> Option<RestoreKeyAction> {
     if key == COMPACT_REV_KEY.as_bytes() {

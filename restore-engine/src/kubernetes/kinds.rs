@@ -4,11 +4,13 @@ use serde::Deserialize;
 
 use super::ObjectKey;
 use super::key_rules::stored_resource_name;
-use super::metadata::deserialize_bounded_list;
 use super::value::Document;
 
 /// The key prefix of CustomResourceDefinitions, relative to the API server's prefix.
 pub const CRD_KEY_PREFIX: &str = "apiextensions.k8s.io/customresourcedefinitions/";
+
+/// The maximum number of short names that are kept of a custom kind.
+const MAX_SHORT_NAMES: usize = 64;
 
 /// The stored resource types from `kubectl api-resources`, by API group. Each is written as
 /// `plural` or `plural:short`.
@@ -182,4 +184,37 @@ pub(super) fn singular(plural: &str) -> String {
         Some([plural.strip_suffix(suffix)?, replacement].concat())
     });
     singular_name.unwrap_or_else(|| plural.to_owned())
+}
+
+/// Deserializes the first [`MAX_SHORT_NAMES`] items of a list. `null` is treated as an empty list.
+fn deserialize_bounded_list<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+where
+    D: serde::Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    struct BoundedListVisitor<T>(Vec<T>);
+    impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for BoundedListVisitor<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("a list")
+        }
+
+        fn visit_unit<E>(self) -> Result<Vec<T>, E> {
+            Ok(self.0)
+        }
+
+        fn visit_seq<A: serde::de::SeqAccess<'de>>(
+            mut self,
+            mut items: A,
+        ) -> Result<Vec<T>, A::Error> {
+            while let Some(item) = items.next_element()? {
+                if self.0.len() < MAX_SHORT_NAMES {
+                    self.0.push(item);
+                }
+            }
+            Ok(self.0)
+        }
+    }
+    deserializer.deserialize_any(BoundedListVisitor(Vec::new()))
 }

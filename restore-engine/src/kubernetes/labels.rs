@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::message::StoredObject;
+use super::metadata::Metadata;
 
 /// A label selector, such as `app=web,tier in (a,b),!canary`. All of its requirements must hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,23 +26,17 @@ struct Requirement {
 }
 
 impl LabelSelector {
-    /// Returns `true` if an object with these labels is selected.
+    /// Returns whether an object is selected, or `None` if its labels are unreadable.
     #[must_use]
-    pub fn matches<'a>(&self, labels: impl IntoIterator<Item = (&'a str, &'a str)>) -> bool {
-        let labels: Vec<_> = labels.into_iter().collect();
-        self.requirements.iter().all(|requirement| {
+    pub fn matches(&self, metadata: &Metadata) -> Option<bool> {
+        if !metadata.is_readable() {
+            return None;
+        }
+        let labels = metadata.labels();
+        Some(self.requirements.iter().all(|requirement| {
             let has_label = labels.iter().any(|(key, value)| requirement.accepts(key, value));
             has_label != requirement.is_negated
-        })
-    }
-
-    /// Returns whether a plaintext value is selected, or `None` if it is not a readable object.
-    #[must_use]
-    pub fn matches_object(&self, value: &[u8]) -> Option<bool> {
-        let object = StoredObject::parse(value)?;
-        let labels = object.root().get("metadata").map_entries("labels");
-        let labels = labels.map(|(key, value)| (key, str::from_utf8(value.bytes()).unwrap_or("")));
-        Some(self.matches(labels))
+        }))
     }
 }
 
@@ -111,6 +105,7 @@ fn is_label_text(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kubernetes::Object;
     use crate::kubernetes::message::encode::{envelope, message};
 
     #[test]
@@ -134,9 +129,10 @@ mod tests {
         ];
         for (text, expected) in cases {
             let selector: LabelSelector = text.parse().unwrap();
-            assert_eq!(selector.matches_object(json), Some(expected), "{text}");
-            assert_eq!(selector.matches_object(&protobuf), Some(expected), "{text}");
-            assert_eq!(selector.matches_object(b"k8s:enc:kms:v2:a:b"), None);
+            let matches = |value: &[u8]| selector.matches(Object::plain(b"", value).metadata());
+            assert_eq!(matches(json), Some(expected), "{text}");
+            assert_eq!(matches(&protobuf), Some(expected), "{text}");
+            assert_eq!(matches(b"k8s:enc:kms:v2:a:b"), None);
         }
         for text in ["", "a,", "=b", "a b", "a in (b", "a of (b)", "a=b=c", "!a=b"] {
             assert!(text.parse::<LabelSelector>().is_err(), "{text}");

@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value as Json};
 
-use super::ObjectKey;
-use super::decode::{DecodedObject, UnknownFields, decode};
+use super::Object;
+use super::decode::{DecodedObject, UnknownFields};
 use super::served::convert_to_served_version;
 
 /// The metadata fields that a manifest keeps. The API server assigns the others, and an owner
@@ -21,15 +21,12 @@ pub enum ManifestMetadata {
     All,
 }
 
-/// Returns the manifest of a plaintext value. Returns `None` unless it is an object of a built-in
-/// kind, or is stored as JSON or CBOR.
+/// Returns the manifest of an object. Returns `None` unless it has a key of Kubernetes, and is of a
+/// built-in kind or is stored as JSON or CBOR.
 #[must_use]
-pub fn to_manifest(
-    key: &ObjectKey<'_>,
-    value: &[u8],
-    kept: ManifestMetadata,
-) -> Option<DecodedObject> {
-    let mut object = decode(value, UnknownFields::Omitted)?;
+pub fn to_manifest(stored: &Object<'_>, kept: ManifestMetadata) -> Option<DecodedObject> {
+    let key = stored.name()?;
+    let mut object = stored.decode(UnknownFields::Omitted)?;
     let has_type = object.json["apiVersion"].is_string() && object.json["kind"].is_string();
     if object.is_unknown_kind || !has_type {
         return None;
@@ -89,9 +86,9 @@ mod tests {
             ),
             (br#"{"metadata": {}}"#, None),
         ];
-        let key = ObjectKey::parse(b"/registry/things/a/b").unwrap();
         for (value, expected) in cases {
-            let manifest = to_manifest(&key, value, ManifestMetadata::Portable);
+            let object = Object::plain(b"/registry/things/a/b", value);
+            let manifest = to_manifest(&object, ManifestMetadata::Portable);
             assert_eq!(manifest.map(|object| object.json), expected, "{}", value.escape_ascii());
         }
     }

@@ -1,62 +1,17 @@
 //! Reads the fields of a stored object through one interface for both JSON and protobuf.
 
-use std::borrow::Cow;
-
 use chrono::{DateTime, Utc};
 use serde_json::Value as Json;
 
 use super::fields::Message;
-use super::value::{Document, protobuf_bytes_field};
+use super::value::protobuf_bytes_field;
 use crate::format::fields::{ProtobufFields, ProtobufValue};
 
 /// The length at which text fields are truncated. Kubernetes names have at most 253 characters.
-const MAX_TEXT_CHARS: usize = 512;
+const MAX_TEXT_BYTES: usize = 512;
 /// The maximum number of items to read from a list. This exceeds the size of the default node port
 /// range.
 const MAX_LIST_ITEMS: usize = 4096;
-
-/// A stored Kubernetes object, with its JSON or protobuf envelope parsed.
-pub(super) enum StoredObject<'a> {
-    Json(Json),
-    Protobuf { api_version: Cow<'a, str>, kind: Cow<'a, str>, object: Cow<'a, [u8]> },
-}
-
-impl<'a> StoredObject<'a> {
-    /// Parses a stored value. Returns `None` if the value is encrypted, unreadable or too large.
-    pub(super) fn parse(value: &'a [u8]) -> Option<Self> {
-        match Document::open_for_parsing(value)? {
-            Document::Json { text, .. } => serde_json::from_slice(&text).ok().map(Self::Json),
-            Document::Protobuf { api_version, kind, object } => {
-                Some(Self::Protobuf { api_version, kind, object })
-            }
-        }
-    }
-
-    pub(super) fn root(&self) -> FieldValue<'_> {
-        match self {
-            Self::Json(json) => FieldValue::Json(json),
-            Self::Protobuf { api_version, kind, object } => {
-                let message = Message::of_kind(api_version, kind)
-                    .or_else(|| Message::of_stable_kind(kind))
-                    .unwrap_or_else(Message::metadata_only);
-                FieldValue::Protobuf(ProtobufValue::Bytes(object), Some(message))
-            }
-        }
-    }
-
-    /// Returns `apiVersion` and `kind`.
-    pub(super) fn type_meta(&self) -> (String, String) {
-        match self {
-            Self::Json(json) => (
-                FieldValue::Json(&json["apiVersion"]).text(),
-                FieldValue::Json(&json["kind"]).text(),
-            ),
-            Self::Protobuf { api_version, kind, .. } => {
-                (truncate_text(api_version), truncate_text(kind))
-            }
-        }
-    }
-}
 
 /// The value of a field, which is a message or a scalar. A missing or mistyped field reads as
 /// empty, like a Go zero value.
@@ -128,7 +83,9 @@ impl<'a> FieldValue<'a> {
     }
 
     pub(super) fn text(self) -> String {
-        truncate_text(&String::from_utf8_lossy(self.bytes()))
+        let mut text = String::from_utf8_lossy(self.bytes()).into_owned();
+        text.truncate(text.floor_char_boundary(MAX_TEXT_BYTES));
+        text
     }
 
     pub(super) fn number(self) -> u64 {
@@ -168,10 +125,6 @@ impl<'a> FieldValue<'a> {
             _ => None,
         })
     }
-}
-
-fn truncate_text(text: &str) -> String {
-    text.chars().take(MAX_TEXT_CHARS).collect()
 }
 
 /// Builds protobuf values for tests.

@@ -1,152 +1,111 @@
-//! Reads selected fields of an object's metadata from JSON or protobuf.
-//!
-//! The field numbers come from `ObjectMeta` in k8s.io/apimachinery, pkg/apis/meta/v1.
+//! The fields of an object's metadata that etcdr uses.
 
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 
-use super::value::{Document, protobuf_bytes_field};
-use crate::format::fields::ProtobufFields;
+use super::message::FieldValue;
 
 /// The maximum number of items to keep from a list, such as owner references or field managers.
 const MAX_LIST_ITEMS: usize = 64;
 
 /// The metadata of a Kubernetes object. It is empty if the value is encrypted, unreadable or not an
 /// object.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
+#[derive(Debug, Clone, Default)]
 pub struct Metadata {
     /// The object's UID.
     pub uid: String,
-    deletion_timestamp: Option<IgnoredAny>,
-    labels: Option<BTreeMap<String, String>>,
-    annotations: Option<HelmAnnotations>,
-    #[serde(deserialize_with = "deserialize_bounded_list")]
-    owner_references: Vec<OwnerReference>,
-    #[serde(deserialize_with = "deserialize_bounded_list")]
-    managed_fields: Vec<ManagedFieldsEntry>,
+    /// The object's owners. Kubernetes deletes an object whose owners no longer exist.
+    pub owners: Vec<Owner>,
+    is_readable: bool,
+    is_being_deleted: bool,
+    labels: BTreeMap<String, String>,
+    helm_release: Option<String>,
+    managers: Vec<(String, DateTime<Utc>)>,
 }
 
-/// The annotations that Helm 3 puts on every object of a release.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-struct HelmAnnotations {
-    #[serde(rename = "meta.helm.sh/release-namespace")]
-    namespace: String,
-    #[serde(rename = "meta.helm.sh/release-name")]
-    name: String,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-struct OwnerReference {
-    uid: String,
-}
-
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(default)]
-struct ManagedFieldsEntry {
-    manager: String,
-    time: Option<DateTime<Utc>>,
+/// An owner reference.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Owner {
+    /// The owner's API group; empty for the core group.
+    pub group: String,
+    /// The owner's API version, without the group.
+    pub version: String,
+    /// The owner's kind.
+    pub kind: String,
+    /// The owner's name.
+    pub name: String,
+    /// The owner's UID.
+    pub uid: String,
+    /// Whether the owner is the managing controller.
+    pub is_controller: bool,
 }
 
 impl Metadata {
-    /// Parses the metadata from an etcd value.
-    #[must_use]
-    pub fn parse(value: &[u8]) -> Self {
-        #[derive(Deserialize)]
-        struct ObjectWithMetadata {
-            metadata: Metadata,
+    /// Reads the field `metadata` of an object.
+    pub(super) fn read(metadata: FieldValue<'_>) -> Self {
+        let mut labels = BTreeMap::new();
+        for (name, value) in metadata.map_entries("labels") {
+            labels.insert(name.to_owned(), value.text());
         }
 
-        let metadata = match Document::open_for_parsing(value) {
-            Some(Document::Protobuf { object, .. }) => Self::from_protobuf(&object),
-            Some(Document::Json { text, .. }) => {
-                let object = serde_json::from_slice::<ObjectWithMetadata>(&text);
-                object.ok().map(|object| object.metadata)
+        let mut managers = Vec::new();
+        for entry in metadata.list_items("managedFields").take(MAX_LIST_ITEMS) {
+            if let Some(time) = entry.get("time").time() {
+                managers.push((entry.get("manager").text(), time));
             }
-            None => None,
-        };
-        metadata.unwrap_or_default()
+        }
+
+        // Helm 3 puts these annotations on every object of a release.
+        let mut helm_release = None;
+        let name = metadata.map_text("annotations", "meta.helm.sh/release-name");
+        if !name.is_empty() {
+            let namespace = metadata.map_text("annotations", "meta.helm.sh/release-namespace");
+            helm_release = Some(format!("{namespace}/{name}"));
+        }
+
+        let owners = metadata.list_items("ownerReferences").take(MAX_LIST_ITEMS);
+        Self {
+            uid: metadata.get("uid").text(),
+            owners: owners.map(decode_owner_reference).collect(),
+            is_readable: true,
+            is_being_deleted: metadata.get("deletionTimestamp").is_present(),
+            labels,
+            helm_release,
+            managers,
+        }
     }
 
-    fn from_protobuf(object: &[u8]) -> Option<Self> {
-        // Field 1 of every object is its `ObjectMeta`.
-        let meta = protobuf_bytes_field(object, 1)?;
-        let text = |message, number| {
-            String::from_utf8_lossy(protobuf_bytes_field(message, number).unwrap_or_default())
-                .into_owned()
-        };
-        let repeated = |number| {
-            let fields = ProtobufFields::new(meta)
-                .flatten()
-                .filter(move |(field_number, _)| *field_number == number);
-            fields.filter_map(|(_, value)| value.as_bytes())
-        };
-        let time = |entry| {
-            let (_, seconds) = ProtobufFields::new(protobuf_bytes_field(entry, 4)?)
-                .flatten()
-                .find(|field| field.0 == 1)?;
-            DateTime::from_timestamp(seconds.as_i64()?, 0)
-        };
-        let manager = |entry| ManagedFieldsEntry { manager: text(entry, 1), time: time(entry) };
-
-        let mut annotations = HelmAnnotations::default();
-        for entry in repeated(12) {
-            match protobuf_bytes_field(entry, 1) {
-                Some(b"meta.helm.sh/release-namespace") => annotations.namespace = text(entry, 2),
-                Some(b"meta.helm.sh/release-name") => annotations.name = text(entry, 2),
-                _ => {}
-            }
-        }
-
-        Some(Self {
-            labels: Some(repeated(11).map(|entry| (text(entry, 1), text(entry, 2))).collect()),
-            annotations: Some(annotations),
-            uid: text(meta, 5),
-            deletion_timestamp: protobuf_bytes_field(meta, 9).map(|_| IgnoredAny),
-            owner_references: repeated(13)
-                .take(MAX_LIST_ITEMS)
-                .map(|owner| OwnerReference { uid: text(owner, 4) })
-                .collect(),
-            managed_fields: repeated(17).take(MAX_LIST_ITEMS).map(manager).collect(),
-        })
+    /// Returns `false` if the value is encrypted, unreadable or not an object.
+    #[must_use]
+    pub const fn is_readable(&self) -> bool {
+        self.is_readable
     }
 
     /// Returns `true` if Kubernetes had started to delete the object. Such an object remains until
     /// its finalizers complete, and a namespace remains until it is empty.
     #[must_use]
     pub const fn is_being_deleted(&self) -> bool {
-        self.deletion_timestamp.is_some()
-    }
-
-    /// Returns the UIDs of the object's owners. Kubernetes deletes an object whose owners no longer
-    /// exist.
-    pub fn owners(&self) -> impl Iterator<Item = &str> {
-        self.owner_references.iter().map(|owner| owner.uid.as_str())
+        self.is_being_deleted
     }
 
     /// Returns each field manager with the time of its last change, to the second. A write that
     /// only removes fields changes no time.
-    pub fn managers(&self) -> impl Iterator<Item = (&str, DateTime<Utc>)> {
-        self.managed_fields.iter().filter_map(|entry| Some((entry.manager.as_str(), entry.time?)))
+    #[must_use]
+    pub fn managers(&self) -> &[(String, DateTime<Utc>)] {
+        &self.managers
     }
 
     /// Returns the object's labels.
     #[must_use]
-    pub fn labels(&self) -> &BTreeMap<String, String> {
-        static NO_LABELS: BTreeMap<String, String> = BTreeMap::new();
-        self.labels.as_ref().unwrap_or(&NO_LABELS)
+    pub const fn labels(&self) -> &BTreeMap<String, String> {
+        &self.labels
     }
 
     /// Returns the Helm release that installed the object, as `NAMESPACE/NAME`.
     #[must_use]
-    pub fn helm_release(&self) -> Option<String> {
-        let HelmAnnotations { namespace, name } = self.annotations.as_ref()?;
-        if name.is_empty() { None } else { Some(format!("{namespace}/{name}")) }
+    pub fn helm_release(&self) -> Option<&str> {
+        self.helm_release.as_deref()
     }
 
     /// Returns the status of a Helm release, if the object is Helm's record of one.
@@ -172,37 +131,17 @@ impl Metadata {
     }
 }
 
-/// Deserializes the first [`MAX_LIST_ITEMS`] items of a list. `null` is treated as an empty list.
-pub(super) fn deserialize_bounded_list<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
-where
-    D: serde::Deserializer<'de>,
-    T: Deserialize<'de>,
-{
-    struct BoundedListVisitor<T>(Vec<T>);
-    impl<'de, T: Deserialize<'de>> serde::de::Visitor<'de> for BoundedListVisitor<T> {
-        type Value = Vec<T>;
-
-        fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("a list")
-        }
-
-        fn visit_unit<E>(self) -> Result<Vec<T>, E> {
-            Ok(self.0)
-        }
-
-        fn visit_seq<A: serde::de::SeqAccess<'de>>(
-            mut self,
-            mut items: A,
-        ) -> Result<Vec<T>, A::Error> {
-            while let Some(item) = items.next_element()? {
-                if self.0.len() < MAX_LIST_ITEMS {
-                    self.0.push(item);
-                }
-            }
-            Ok(self.0)
-        }
+fn decode_owner_reference(reference: FieldValue<'_>) -> Owner {
+    let api_version = reference.get("apiVersion").text();
+    let (group, version) = api_version.split_once('/').unwrap_or(("", &api_version));
+    Owner {
+        group: group.to_owned(),
+        version: version.to_owned(),
+        kind: reference.get("kind").text(),
+        name: reference.get("name").text(),
+        uid: reference.get("uid").text(),
+        is_controller: reference.get("controller").is_true(),
     }
-    deserializer.deserialize_any(BoundedListVisitor(Vec::new()))
 }
 
 #[cfg(test)]
@@ -210,6 +149,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::kubernetes::Object;
+
+    fn parse(value: &[u8]) -> Metadata {
+        Object::plain(b"", value).metadata().clone()
+    }
 
     fn protobuf_object(meta: &[u8]) -> Vec<u8> {
         let length = u8::try_from(meta.len()).unwrap();
@@ -231,7 +175,7 @@ mod tests {
             (b"", false),
         ];
         for (number, (value, expected)) in cases.into_iter().enumerate() {
-            assert_eq!(Metadata::parse(value).is_being_deleted(), expected, "{number}");
+            assert_eq!(parse(value).is_being_deleted(), expected, "{number}");
         }
     }
 
@@ -244,11 +188,12 @@ mod tests {
         let json = br#"{"metadata": {"uid": "u", "ownerReferences": [{"uid": "o"}],
             "managedFields": [{"manager": "b", "time": "1970-01-01T00:00:09Z"},
                               {"manager": "a", "time": "1970-01-01T00:00:05Z"}]}}"#;
-        for metadata in [Metadata::parse(&protobuf), Metadata::parse(json)] {
-            let managers = metadata.managers().map(|(name, time)| (name, time.timestamp()));
+        for metadata in [parse(&protobuf), parse(json)] {
+            let managers =
+                metadata.managers().iter().map(|(name, time)| (&**name, time.timestamp()));
             assert!(managers.eq([("b", 9), ("a", 5)]));
             assert_eq!(metadata.uid, "u");
-            assert!(metadata.owners().eq(["o"]));
+            assert!(metadata.owners.iter().map(|owner| &owner.uid).eq(["o"]));
         }
     }
 
@@ -262,8 +207,8 @@ mod tests {
         let json = br#"{"metadata": {"labels": {"owner": "helm", "status": "uninstalling"},
             "annotations": {"meta.helm.sh/release-name": "r", "other": "x",
                             "meta.helm.sh/release-namespace": "n"}}}"#;
-        for metadata in [Metadata::parse(&protobuf), Metadata::parse(json)] {
-            assert_eq!(metadata.helm_release().as_deref(), Some("n/r"));
+        for metadata in [parse(&protobuf), parse(json)] {
+            assert_eq!(metadata.helm_release(), Some("n/r"));
             assert!(metadata.is_amid_deletion() && !metadata.is_being_deleted());
         }
     }
@@ -271,7 +216,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_metadata_does_not_panic(meta in prop::collection::vec(any::<u8>(), 0..120)) {
-            let owner_count = Metadata::parse(&protobuf_object(&meta)).owners().count();
+            let owner_count = parse(&protobuf_object(&meta)).owners.len();
             prop_assert!(owner_count <= MAX_LIST_ITEMS);
         }
     }

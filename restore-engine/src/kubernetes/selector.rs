@@ -7,6 +7,7 @@ use etcdr_schemas::escape::key_text;
 use super::ObjectKey;
 use super::kinds::{ObjectKind, singular};
 use super::labels::LabelSelector;
+use super::metadata::Metadata;
 
 /// A selection of etcd keys and Kubernetes objects. A key is selected if it matches either list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -64,19 +65,65 @@ pub enum AmbiguousKind {
     },
 }
 
+/// The error for arguments that are no valid names of objects.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum InvalidNames {
+    /// A kind or a name is empty.
+    Empty,
+    /// `KIND NAME` and `KIND/NAME` are mixed. Reading each word as a kind would select every object
+    /// of the first.
+    Mixed {
+        /// The arguments that were probably meant.
+        meant: Vec<String>,
+    },
+}
+
 impl ObjectName {
     /// Parses the object arguments of a command line.
     ///
     /// As in kubectl, several words without a slash are `KIND[,KIND…] NAME…`. Otherwise, each word
-    /// is a comma-separated list of `KIND` and `KIND/NAME`. Returns `None` if a part is empty.
-    #[must_use]
-    pub fn parse_arguments(words: &[String]) -> Option<Vec<Self>> {
+    /// is a comma-separated list of `KIND` and `KIND/NAME`, and only one word can have a `KIND`.
+    ///
+    /// # Errors
+    /// Fails if a part is empty, or if the two forms are mixed.
+    pub fn parse_arguments(words: &[String]) -> Result<Vec<Self>, InvalidNames> {
         let has_slash = words.iter().any(|word| word.contains('/'));
-        if has_slash || words.len() < 2 {
-            return words.iter().flat_map(|word| word.split(',')).map(Self::parse).collect();
+        if let [kinds, names @ ..] = words
+            && !names.is_empty()
+            && !has_slash
+        {
+            return Self::parse_separate_names(kinds, names).ok_or(InvalidNames::Empty);
         }
 
-        let (kinds, names) = words.split_first()?;
+        let mut objects = Vec::new();
+        // Each word without its parts of the form `KIND/NAME`, if anything remains.
+        let mut bare_words = Vec::new();
+        for word in words {
+            let parts: Option<Vec<_>> = word.split(',').map(Self::parse).collect();
+            objects.extend(parts.ok_or(InvalidNames::Empty)?);
+            let bare: Vec<_> = word.split(',').filter(|part| !part.contains('/')).collect();
+            if !bare.is_empty() {
+                bare_words.push(bare.join(","));
+            }
+        }
+        let [kinds, names @ ..] = bare_words.as_slice() else { return Ok(objects) };
+        if names.is_empty() {
+            return Ok(objects);
+        }
+
+        let mut meant = Vec::new();
+        if objects.iter().all(|object| object.name.is_some() || object.is_resolved()) {
+            meant.push(bare_words.join(","));
+        } else {
+            let names: Vec<_> = names.join(",").split(',').map(str::to_owned).collect();
+            let named = Self::parse_separate_names(kinds, &names).ok_or(InvalidNames::Empty)?;
+            meant.extend(named.iter().map(Self::to_argument));
+        }
+        meant.extend(objects.iter().filter(|object| object.name.is_some()).map(Self::to_argument));
+        Err(InvalidNames::Mixed { meant })
+    }
+
+    fn parse_separate_names(kinds: &str, names: &[String]) -> Option<Vec<Self>> {
         let mut objects = Vec::new();
         for name in names {
             for kind in kinds.split(',') {
@@ -160,6 +207,12 @@ impl ObjectName {
 }
 
 impl Selector {
+    /// Returns the selector of every Kubernetes object.
+    #[must_use]
+    pub fn every_object() -> Self {
+        Self { all_namespaces: true, ..Self::default() }
+    }
+
     /// Returns `true` if `key` is selected.
     #[must_use]
     pub fn matches(&self, key: &[u8]) -> bool {
@@ -181,6 +234,12 @@ impl Selector {
         }
         (self.all_namespaces || object.namespace.is_none_or(|actual| actual == namespace))
             && self.objects.iter().any(|name| name.matches(&object))
+    }
+
+    /// Returns `true` if an object is known to lack the selected labels.
+    #[must_use]
+    pub fn rejects_labels(&self, metadata: &Metadata) -> bool {
+        self.labels.as_ref().is_some_and(|labels| labels.matches(metadata) == Some(false))
     }
 
     /// Returns `true` if this selects a namespace and everything in it.
@@ -357,10 +416,13 @@ impl Selector {
             return self.keys.iter().map(|key| key_text(key)).collect();
         }
 
-        let mut arguments: Vec<_> = self.objects.iter().map(ObjectName::to_argument).collect();
+        let (named, kinds): (Vec<_>, Vec<_>) =
+            self.objects.iter().partition(|object| object.name.is_some());
+        let mut arguments: Vec<_> = named.into_iter().map(ObjectName::to_argument).collect();
         // As separate words, the types after the first would be read as names.
-        if arguments.len() > 1 && self.objects.iter().all(|object| object.name.is_none()) {
-            arguments = vec![arguments.join(",")];
+        if !kinds.is_empty() {
+            let kinds: Vec<_> = kinds.into_iter().map(ObjectName::to_argument).collect();
+            arguments.push(kinds.join(","));
         }
         if let Some(namespace) = &self.namespace {
             arguments.extend(["-n".to_owned(), namespace.clone()]);
@@ -485,11 +547,30 @@ mod tests {
             ("Secret db tls", "secret/db secret/tls"),
             ("secret,ms db", "secret/db ms/db"),
             ("secret/db deploy", "secret/db deploy"),
-            ("deploy cm secret/cm", "deploy cm secret/cm"),
+            ("deploy,cm secret/cm", "secret/cm deploy,cm"),
         ];
         for (line, expected) in cases {
             let objects = Selector { keys: Vec::new(), ..parse_line(line).unwrap() };
             assert_eq!(objects.to_string(), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn mix_of_the_two_forms_is_refused_with_arguments_that_work() {
+        let cases = [
+            ("secret db cm/x", "secret/db cm/x"),
+            ("cm/x secret db tls", "secret/db secret/tls cm/x"),
+            ("secret db,cm/x", "secret/db cm/x"),
+            ("mice a cm/x", "mice/a cm/x"),
+            ("deploy cm secret/cm", "deploy,cm secret/cm"),
+        ];
+        for (line, expected) in cases {
+            let words: Vec<_> = line.split(' ').map(str::to_owned).collect();
+            let Err(InvalidNames::Mixed { meant }) = ObjectName::parse_arguments(&words) else {
+                panic!("{line} is accepted");
+            };
+            assert_eq!(meant.join(" "), expected);
+            assert!(parse_line(expected).is_ok(), "{line}");
         }
     }
 

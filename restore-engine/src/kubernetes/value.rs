@@ -97,7 +97,7 @@ impl<'a> Document<'a> {
         }
     }
 
-    fn into_owned(self) -> Document<'static> {
+    pub(super) fn into_owned(self) -> Document<'static> {
         match self {
             Self::Json { text, is_from_cbor } => {
                 Document::Json { text: text.into_owned().into(), is_from_cbor }
@@ -282,10 +282,7 @@ mod tests {
 
     use super::*;
     use crate::kubernetes::compression::encode::{compressed, frame};
-    use crate::kubernetes::facts::ObjectFacts;
-    use crate::kubernetes::{
-        LabelSelector, Metadata, ObjectKey, ObjectKind, UnknownFields, decode,
-    };
+    use crate::kubernetes::{LabelSelector, Object, ObjectKind, UnknownFields};
 
     const POD: &[u8] = b"k8s\0\x0a\x09\x0a\x02v1\x12\x03Pod\x12\x05\x0a\x03abc\x1a\0\x22\0";
 
@@ -366,18 +363,19 @@ mod tests {
             "spec": {"service": {}, "group": "a.io", "names": {"plural": "mice"}}}"#;
         let cbor = b"\xd9\xd9\xf7\xa2\x48metadata\xa2\x43uid\x41u\x46labels\xa1\x41a\x41b\
             \x44spec\xa3\x47service\xa0\x45group\x44a.io\x45names\xa1\x46plural\x44mice";
-        let key = ObjectKey::parse(b"/registry/things/a").unwrap();
+        let key = b"/registry/things/a";
         let selector: LabelSelector = "a=b".parse().unwrap();
 
         for value in [cbor.to_vec(), compressed(cbor), compressed(json), frame(0, json)] {
-            assert_eq!(Metadata::parse(&value).uid, "u");
-            assert_eq!(ObjectFacts::decode(&key, &value).unwrap().uid, "u");
+            let object = Object::plain(key, &value);
+            assert_eq!(object.metadata().uid, "u");
+            assert_eq!(object.facts().unwrap().uid, "u");
             assert_eq!(ObjectKind::defined_by(&value).unwrap().plural, "mice");
-            assert_eq!(selector.matches_object(&value), Some(true));
+            assert_eq!(selector.matches(object.metadata()), Some(true));
             assert_eq!(has_service(&value), Some(true));
             assert_eq!(
-                decode(&value, UnknownFields::Omitted),
-                decode(json, UnknownFields::Omitted)
+                object.decode(UnknownFields::Omitted),
+                Object::plain(key, json).decode(UnknownFields::Omitted)
             );
         }
         assert_eq!(encoding(&compressed(POD)), Encoding::Protobuf);

@@ -60,6 +60,56 @@ pub struct Changes {
     pub up_to: Revision,
 }
 
+/// The revisions that a scan could not read, because their pages are corrupt.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[must_use = "a key that was written in these revisions is missing or has an older value"]
+pub struct Unread {
+    ranges: Vec<UnreadRevisions>,
+    /// The last revision that can be affected.
+    until: Option<Revision>,
+}
+
+impl Unread {
+    /// Returns `true` if every record was read.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    /// Returns the ranges, oldest first.
+    #[must_use]
+    pub fn ranges(&self) -> &[UnreadRevisions] {
+        &self.ranges
+    }
+
+    /// Returns the last revision that may be incomplete. A key that has a readable record of this
+    /// revision or a later one has no newer record that is unread.
+    #[must_use]
+    pub const fn until(&self) -> Option<Revision> {
+        self.until
+    }
+
+    /// Returns `true` if a record of `revision` may be unread.
+    #[must_use]
+    pub fn contains(&self, revision: Revision) -> bool {
+        let has_revision = |range: &UnreadRevisions| {
+            range.first <= revision && range.last.is_none_or(|last| revision <= last)
+        };
+        Some(revision) <= self.until && self.ranges.iter().any(has_revision)
+    }
+
+    /// Requires that every record was read.
+    ///
+    /// # Errors
+    /// Returns [`Error::Unread`] otherwise.
+    pub fn require_none(&self) -> Result<()> {
+        match (self.ranges.first(), self.ranges.last()) {
+            (Some(first), Some(last)) => Err(Error::Unread { first: first.first, last: last.last }),
+            _ => Ok(()),
+        }
+    }
+}
+
 /// An archived record that a snapshot should have too.
 pub(crate) struct RepeatedRecord {
     at: RowKey,
@@ -133,15 +183,21 @@ impl<R: ReadAt> Rows<R> {
 
     /// Passes each value that `choose` returns to `take`, in revision order.
     ///
-    /// Skips corrupt pages, and returns the ranges of revisions that they may have contained.
+    /// # Errors
+    /// Fails on an I/O error, or if a page or the archived changes are corrupt.
+    pub fn select<T: Send>(&self, choose: &Choose<'_, T>, take: &mut dyn FnMut(T)) -> Result<()> {
+        self.select_readable(choose, take)?.require_none()
+    }
+
+    /// Like [`Self::select`], but skips corrupt pages, and returns what they may have contained.
     ///
     /// # Errors
     /// Fails on an I/O error, or if the archived changes are corrupt.
-    pub fn select<T: Send>(
+    pub fn select_readable<T: Send>(
         &self,
         choose: &Choose<'_, T>,
         take: &mut dyn FnMut(T),
-    ) -> Result<Vec<UnreadRevisions>> {
+    ) -> Result<Unread> {
         let up_to =
             self.archived_changes.as_ref().map_or(Revision(i64::MAX), |changes| changes.up_to);
         let budget = ScanBudget { answers: MAX_BUFFERED_BYTES, ..self.workers.into() };
@@ -191,7 +247,9 @@ impl<R: ReadAt> Rows<R> {
         }
 
         unread.retain(|range| range.first <= up_to);
-        Ok(unread)
+        let snapshot_end = self.archived_changes.as_ref().map_or(up_to, |changes| changes.after);
+        let until = unread.last().map(|range| range.last.unwrap_or(snapshot_end).min(up_to));
+        Ok(Unread { ranges: unread, until })
     }
 
     /// Fails if the snapshot has another record at the revision of an archived one.
@@ -344,6 +402,32 @@ mod tests {
             let expected = BTreeMap::from([(first, value_of(first)), (next, value_of(copied))]);
             assert_eq!(rows.values(&BTreeSet::from([first, next])).unwrap(), expected);
         }
+    }
+
+    #[test]
+    fn each_corrupt_page_fails_a_selection_or_is_reported() {
+        const PAGE_BYTES: usize = 4096;
+        let intact = std::fs::read("tests/data/busy-3.5.30.db").unwrap();
+        let mut all = Vec::new();
+        let rows = Rows::open(&intact[..], None, 1).unwrap();
+        rows.select(&|at, _| Some((at, 0)), &mut |at| all.push(at)).unwrap();
+
+        let mut incomplete_scans = 0;
+        for page in 2..intact.len() / PAGE_BYTES {
+            let mut corrupt = intact.clone();
+            corrupt[page * PAGE_BYTES..][..16].fill(0xff);
+            let Ok(rows) = Rows::open(corrupt, None, 1) else { continue };
+
+            let mut read = BTreeSet::new();
+            let mut take = |at| assert!(read.insert(at));
+            let unread = rows.select_readable(&|at, _| Some((at, 0)), &mut take).unwrap();
+            assert!(all.iter().all(|at| read.contains(at) || unread.contains(at.main)), "{page}");
+
+            let is_complete = read.len() == all.len();
+            assert_eq!(rows.select(&|_, _| Some(((), 0)), &mut drop).is_ok(), is_complete);
+            incomplete_scans += usize::from(!is_complete);
+        }
+        assert!(incomplete_scans > 0);
     }
 
     #[test]

@@ -14,8 +14,9 @@ pub struct UndeleteTarget {
     pub cluster_id: ClusterId,
     /// The target's relationship to the cluster that was backed up.
     pub relation: ClusterRelation,
-    /// Whether the relation `other` is proved: the target has another `kube-system` UID, or its
-    /// history lacks the backup's oldest sampled key. Writing needs `--allow-other-cluster`.
+    /// Whether writing needs `--allow-other-cluster`: the target shares neither its ID, a record
+    /// nor the UID of `kube-system` with the backup, has another such UID, or its history lacks the
+    /// backup's oldest sampled key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unrelated: bool,
 }
@@ -29,9 +30,9 @@ pub enum ClusterRelation {
     /// The target shares data with the backup, but was restored or rolled back, or the backup has
     /// no cluster ID.
     SameData,
-    /// No data shared with the backup was found, and the target has another ID, another
+    /// The target has none of the backup's sampled values, and has another ID, another
     /// `kube-system` UID, a lower revision or different records. Without `--allow-other-cluster`,
-    /// etcdr refuses to write if the target is proved unrelated, and otherwise prints a warning.
+    /// etcdr refuses to write if the target is `unrelated`, and otherwise prints a warning.
     Other,
     /// The backup has no cluster ID, and no record could be compared.
     Unknown,

@@ -2,6 +2,7 @@
 //! real API server are in `tests/kube`.
 
 mod batches;
+mod corruption;
 mod incidents;
 mod login;
 mod other_cluster;

@@ -4,6 +4,7 @@ use std::io::{IsTerminal as _, Write as _, stdout};
 use std::path::PathBuf;
 
 use etcdr_operations::exit_code;
+use etcdr_operations::get::FoundKeys;
 use etcdr_operations::lookup::keyspace::{
     KeyMatches, Values, Version, find_saved_encryption_configs,
 };
@@ -90,11 +91,11 @@ impl Args {
         let reads_values = self.decode || selector.labels.is_some();
         let is_table = global.output == OutputFormat::Table && !reads_values;
         let values = if is_table { Values::Single } else { Values::All };
-        let (mut search, code) =
+        let (FoundKeys { matches: mut search, unread, .. }, code) =
             objects::search_backup_keyspace(global, &self.from, self.point, &selector, values)
                 .await
                 .map_err(|failure| self.objects.explain_ambiguous_name(failure))?;
-        name_cache::record_custom_resource_kinds(global, search.custom_kinds());
+        name_cache::record_custom_resource_kinds(global, search.custom_kinds.clone());
 
         let mut encryption = Vec::new();
         if reads_values {
@@ -105,9 +106,11 @@ impl Args {
         let code = exit_code::with_warnings(code, has_unreadable);
 
         let Some((key, version)) = search.keys.first_key_value() else {
-            return Err(objects::no_matching_keys_error(&self.from, &search).into());
+            return Err(
+                objects::no_matching_keys_error(&self.from, &search, unread.ranges()).into()
+            );
         };
-        let code = objects::warn_about_unreadable_revisions(&search.unread, code);
+        let code = objects::warn_about_unreadable_revisions(unread.ranges(), code);
         for missing in search.selector.split() {
             if !search.keys.keys().any(|key| missing.matches(key)) {
                 let text = format!("nothing in {} matches {missing}", self.from);

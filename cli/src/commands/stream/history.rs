@@ -9,6 +9,7 @@ use etcdr_operations::archive::{
 use etcdr_operations::lookup::keyspace::{self, KeyMatches, Keyspace, Values};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
+use etcdr_restore_engine::scan::Unread;
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
@@ -69,7 +70,8 @@ pub(in crate::commands) struct Args {
 
     /// Include leases and events in the table
     ///
-    /// When you search all keys or a whole namespace, the table hides Kubernetes Leases and Events.
+    /// When you search all keys or a whole namespace, the table hides Kubernetes Leases and Events,
+    /// IPAddresses, VolumeAttachments and the API server's internal keys.
     /// To see them, pass `--all-kinds`, or specify their kind, as in `events -n shop`. JSON output
     /// always includes them.
     #[arg(long)]
@@ -101,7 +103,8 @@ impl Args {
             snapshot_search =
                 search.map_err(|error| self.objects.explain_ambiguous_name(error.into()))?;
         }
-        if let Some(search) = snapshot_search.as_ref().filter(|search| search.selector != *selector)
+        if let Some((search, _)) = &snapshot_search
+            && search.selector != *selector
         {
             query.selector = search.selector.clone();
             report = read_history(&finder, query.clone()).await?;
@@ -176,12 +179,12 @@ async fn read_history(finder: &Finder<'_>, query: HistoryQuestion) -> Result<Key
 async fn search_latest_snapshot(
     finder: &Finder<'_>,
     selector: &Selector,
-) -> Result<Option<KeyMatches>, etcdr_operations::Error> {
+) -> Result<Option<(KeyMatches, Unread)>, etcdr_operations::Error> {
     let read = async {
         let id =
             finder.repository.resolve(finder.cluster, &SnapshotName::latest(), finder.now).await?;
-        keyspace::read(Keyspace::snapshot(finder, &id).await?, selector.clone(), Values::Single)
-            .await
+        let keyspace = Keyspace::snapshot(finder, &id).await?;
+        keyspace.search_readable(selector.clone(), Values::Single).await
     };
     match read.await {
         Err(error @ etcdr_operations::Error::Ambiguous(_)) => Err(error),
@@ -193,7 +196,7 @@ async fn search_latest_snapshot(
 async fn explain_empty_history(
     finder: &Finder<'_>,
     mut query: HistoryQuestion,
-    snapshot_search: Option<KeyMatches>,
+    snapshot_search: Option<(KeyMatches, Unread)>,
 ) -> Result<Option<String>> {
     finder.repository.require_cluster(finder.cluster).await?;
 
@@ -206,7 +209,7 @@ async fn explain_empty_history(
         }
     }
 
-    let Some(search) = snapshot_search.filter(|search| search.unread.is_empty()) else {
+    let Some((search, _)) = snapshot_search.filter(|(_, unread)| unread.is_empty()) else {
         return Ok(None);
     };
     let last_revision = search.keys.values().map(|version| version.at.main).max();

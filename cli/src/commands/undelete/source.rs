@@ -3,16 +3,18 @@
 
 use etcdr_node::Client;
 use etcdr_operations::exit_code;
-use etcdr_operations::get::Keys;
 use etcdr_operations::lookup::Reference;
+use etcdr_operations::lookup::keyspace::Keyspace;
 use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_operations::undelete::{
-    self, Adjustments, Choice, ChosenPoint, DeletionSearch, Doubt, Objects, ReadObjects,
+    self, Adjustments, Ambiguity, Choice, ChosenPoint, DeletionSearch, Objects, ReadObjects,
 };
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::report::undelete::IncidentChoice;
-use etcdr_schemas::{ExitCode, Notice, NoticeKind, message};
+use etcdr_schemas::{
+    Diagnose as _, ExitCode, Notice, NoticeKind, Subcommand, SuggestedCommand, message,
+};
 
 use super::Args;
 use crate::commands::objects;
@@ -35,7 +37,7 @@ pub(super) struct ObjectsToRestore {
     /// The user's command line with a fixed recovery point, so that a rerun selects the same data.
     pub(super) repeatable_command: Option<CommandLine>,
     /// The reason why the automatic choice needs confirmation.
-    pub(super) doubt: Option<Doubt>,
+    pub(super) ambiguity: Option<Ambiguity>,
     /// The deletions to choose from, each with its description, its point and its command line.
     pub(super) candidates: Vec<(undelete::Candidate, CommandLine)>,
 }
@@ -44,7 +46,13 @@ impl ObjectsToRestore {
     /// Wraps the objects of an export, whose recovery point has been chosen already.
     pub(super) const fn from_export(objects: Objects) -> Self {
         let exit_code = ExitCode::Done;
-        Self { objects, exit_code, repeatable_command: None, doubt: None, candidates: Vec::new() }
+        Self {
+            objects,
+            exit_code,
+            repeatable_command: None,
+            ambiguity: None,
+            candidates: Vec::new(),
+        }
     }
 
     /// Returns the deletions to choose from, with the commands that undo them.
@@ -62,14 +70,14 @@ impl ObjectsToRestore {
 
     /// Refuses to go on with a choice that needs confirmation.
     pub(super) fn require_certain_choice(&self) -> Result<(), CliError> {
-        let Some(doubt) = self.doubt else { return Ok(()) };
+        let Some(ambiguity) = self.ambiguity else { return Ok(()) };
         let mut next = message!["Choose the deletion."];
         for (candidate, command) in self.candidates.iter().take(MAX_LISTED_INCIDENTS) {
             let description = format!(" To undo that of {}, run ", candidate.description);
             next = message![next, description, command.clone().into_command(), "."];
         }
         Err(CliError {
-            what: format!("cannot choose a recovery point: {}", describe_doubt(doubt)),
+            what: format!("cannot choose a recovery point: {}", describe_ambiguity(ambiguity)),
             safe: "Nothing was changed.".into(),
             next,
             code: ExitCode::NotCovered,
@@ -77,13 +85,20 @@ impl ObjectsToRestore {
     }
 }
 
-pub(super) const fn describe_doubt(doubt: Doubt) -> &'static str {
-    match doubt {
-        Doubt::SeveralIncidents => "several deletions have left these objects missing",
-        Doubt::LateChanges => "these deletions were archived late, so they may be unrelated",
-        Doubt::Unobserved => "the change archive lacks the deletion, so the backup may be outdated",
-        Doubt::AcrossBreak => "the cluster was restored or replaced after the objects' last backup",
-        Doubt::Limit => "the search ended at a limit before it found the start of the deletion",
+pub(super) const fn describe_ambiguity(ambiguity: Ambiguity) -> &'static str {
+    match ambiguity {
+        Ambiguity::SeveralIncidents => "several deletions have left these objects missing",
+        Ambiguity::LateChanges => "these deletions were archived late, so they may be unrelated",
+        Ambiguity::NotArchived => {
+            "the change archive lacks the deletion, so the backup may be outdated"
+        }
+        Ambiguity::AcrossBreak => {
+            "the cluster was restored or replaced after the objects' last backup"
+        }
+        Ambiguity::UnusableBackup => {
+            "a later backup is corrupt or cannot be read, so the values may be outdated"
+        }
+        Ambiguity::Limit => "the search ended at a limit before it found the start of the deletion",
     }
 }
 
@@ -125,7 +140,7 @@ pub(super) async fn read_objects_to_restore(
             .await
             .map_err(|failure| flags.explain_ambiguous_name(failure))?,
     };
-    let Choice { mut points, incident, doubt, candidates, .. } = choice;
+    let Choice { mut points, incident, ambiguity, candidates, .. } = choice;
     if points.is_empty() {
         // The lookup in the latest snapshot reports the missing objects and similar names.
         let name = named_source.unwrap_or("latest").to_owned();
@@ -137,17 +152,17 @@ pub(super) async fn read_objects_to_restore(
     let mut repeatable_command = None;
     for point in points {
         let is_moving = named_source.is_none() || is_moving_name(&point.name);
-        let (read, code, notices) = read_point(args, global, point, encryption)
+        let mut command = CommandLine::current();
+        if named_source.is_some() {
+            command = command.without_first_argument();
+        }
+        let (read, code, notices) = read_point(args, global, point, encryption, &command)
             .await
             .map_err(|failure| flags.explain_ambiguous_name(failure))?;
         if code != ExitCode::Done && exit_code != ExitCode::Damaged {
             exit_code = code;
         }
 
-        let mut command = CommandLine::current();
-        if named_source.is_some() {
-            command = command.without_first_argument();
-        }
         let at_point = pin_to_point(command.clone(), &read.objects.from);
         if args.yes && is_moving && notices.iter().any(|it| it.is(NoticeKind::SnapshotUnverified)) {
             return Err(unverified_source_error(at_point).into());
@@ -171,31 +186,67 @@ pub(super) async fn read_objects_to_restore(
         commands.push((candidate, command));
     }
     let objects = all.unwrap_or_default();
-    Ok(ObjectsToRestore { objects, exit_code, repeatable_command, doubt, candidates: commands })
+    Ok(ObjectsToRestore { objects, exit_code, repeatable_command, ambiguity, candidates: commands })
 }
 
 /// Reads the objects from one recovery point. Also returns the exit code and notices of its lookup.
+/// `command` is the user's command line without a recovery point.
 async fn read_point(
     args: &Args,
     global: &Global,
     ChosenPoint { name, selector, adjustments }: ChosenPoint,
     encryption: &EncryptionConfig,
+    command: &CommandLine,
 ) -> Result<(ReadObjects, ExitCode, Vec<Notice>)> {
-    let (Keys { source, label, cluster_id, .. }, code, notices) =
+    let (keyspace, code, notices) =
         objects::open_backup_keyspace(global, &name, args.point).await?;
-    let read =
-        undelete::read_objects(source, selector, adjustments, args.all_kinds, encryption.clone());
-    let mut read = read.await?;
-    name_cache::record_custom_resource_kinds(global, read.matches.custom_kinds());
+    let read = undelete::read_objects(
+        &keyspace,
+        selector.clone(),
+        adjustments,
+        args.all_kinds,
+        encryption,
+    );
+    let read = match read.await {
+        Err(error) if error.exit_code() == ExitCode::Damaged => {
+            return Err(corrupt_source_error(&error, &keyspace, &selector, command).await.into());
+        }
+        result => result?,
+    };
+
+    name_cache::record_custom_resource_kinds(global, read.matches.custom_kinds.clone());
     let has_unreadable = objects::warn_about_unreadable_labels(read.unreadable_labels);
     let code = exit_code::with_warnings(code, has_unreadable);
     if read.objects.all.is_empty() {
-        return Err(objects::no_matching_keys_error(&name, &read.matches).into());
+        return Err(objects::no_matching_keys_error(&name, &read.matches, &[]).into());
+    }
+    Ok((read, code, notices))
+}
+
+async fn corrupt_source_error(
+    cause: &etcdr_operations::Error,
+    keyspace: &Keyspace,
+    selector: &Selector,
+    command: &CommandLine,
+) -> CliError {
+    let mut next = message!["Use an intact copy of the backup if there is one. "];
+    if let Ok(Some(earlier)) = keyspace.earlier_snapshot().await {
+        let command = pin_to_point(command.clone(), &earlier.to_string()).into_command();
+        next = message![next, "To restore the older values of the snapshot before, run ", command];
+        next = message![next, ". "];
     }
 
-    read.objects.from = label;
-    read.objects.identity.cluster_id = cluster_id;
-    Ok((read, code, notices))
+    let mut get = Subcommand::SnapshotGet.command().value(&keyspace.label);
+    get = selector.to_arguments().iter().fold(get, SuggestedCommand::value);
+    if selector.prefix {
+        get = get.value("--prefix");
+    }
+    CliError {
+        what: format!("cannot read the objects from {}: {cause}", keyspace.label),
+        safe: "Nothing was changed.".into(),
+        next: message![next, "To see what is readable, which may be outdated, run ", get, "."],
+        code: ExitCode::Damaged,
+    }
 }
 
 fn is_moving_name(name: &str) -> bool {
@@ -259,6 +310,21 @@ async fn search_deletion(
         incident: args.incident.as_deref(),
     };
     let choice = Box::pin(search.choose()).await?;
+    output::print_notices(&choice.notices, global.quiet);
+    if choice.points.is_empty() && choice.has_unusable_backup {
+        return Err(CliError {
+            what: "cannot find the deletion: a backup that may show it is unusable".into(),
+            safe: "Nothing was changed.".into(),
+            next: message![
+                "Check the names, and use an intact copy of the backups if there is one. To list \
+                 the recovery points, run ",
+                Subcommand::Timeline,
+                "."
+            ],
+            code: ExitCode::Damaged,
+        }
+        .into());
+    }
     if let Some(point) = &args.incident
         && choice.points.is_empty()
     {
@@ -271,7 +337,6 @@ async fn search_deletion(
         .into());
     }
 
-    output::print_notices(&choice.notices, global.quiet);
     let has_warning = choice.notices.iter().any(Notice::is_warning);
     Ok((choice, exit_code::with_warnings(selection.exit_code(), has_warning)))
 }

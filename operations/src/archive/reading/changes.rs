@@ -6,7 +6,8 @@ use std::sync::Arc;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::lineages::ArchivedChange;
 use etcdr_repository::{Identities, OpenSegment, Repository, Work};
-use etcdr_restore_engine::kubernetes::{Metadata, ObjectKey};
+use etcdr_restore_engine::kubernetes::Metadata;
+use etcdr_restore_engine::kubernetes::facts::Reference;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{Decoder, blocks_with_keys};
 use etcdr_schemas::escape::shortened;
@@ -70,6 +71,8 @@ pub(crate) struct ScannedChange {
     pub(crate) value: Vec<u8>,
     /// The metadata of a written Kubernetes object. It is empty if the value is unreadable.
     pub(crate) metadata: Option<Box<Metadata>>,
+    /// The claim of a written PersistentVolume.
+    pub(crate) claim: Option<Box<Reference>>,
     /// The field manager whose `managedFields` entry changed in this write.
     pub(crate) writer: Option<String>,
 }
@@ -83,6 +86,8 @@ pub(crate) struct ScannedPeriod {
     pub(crate) until: Option<DateTime<Utc>>,
     /// The corrupt data that was skipped, one sentence each.
     pub(crate) damaged: Vec<String>,
+    /// The latest time at which a change in that data can have been received.
+    pub(crate) damaged_until: Option<DateTime<Utc>>,
     pub(crate) gaps: Gaps,
     /// The uninterrupted ranges of the archive, oldest first. Those that began before the period
     /// may lack their start.
@@ -124,6 +129,7 @@ pub(crate) async fn scan_timelines(
         since: archive_start.unwrap_or(query.since).max(query.since),
         until: newest_part.map(|part| part.until.unwrap_or(part.to).max(part.to)),
         damaged: Vec::new(),
+        damaged_until: None,
         gaps: Gaps::in_changes_since(timelines, query.since),
         stretches: find_stretches(timelines),
         newest: timelines.last().map(|timeline| timeline.record.timeline.cluster_id),
@@ -148,6 +154,12 @@ pub(crate) async fn scan_timelines(
     let mut writers = WriterTracker::new(period.since);
     let mut stretch = 0;
     while let Some((segment, result)) = reads.next().await {
+        // Only the next segment shows where one without a readable header ends.
+        if let Ok(header) = &segment.header
+            && period.damaged_until == Some(DateTime::<Utc>::MAX_UTC)
+        {
+            period.damaged_until = Some(header.from);
+        }
         let changes = match result {
             Err(error) if error.exit_code() == ExitCode::Damaged => {
                 period.add_damage(segment, &error);
@@ -181,6 +193,8 @@ impl ScannedPeriod {
         };
         self.damaged.push(format!("cannot read archived changes{range}: {error}"));
         self.damaged.truncate(MAX_REPORTED_CORRUPT_SEGMENTS);
+        let until = segment.header.as_ref().map_or(DateTime::<Utc>::MAX_UTC, |header| header.to);
+        self.damaged_until = self.damaged_until.max(Some(until));
     }
 }
 
@@ -271,13 +285,11 @@ impl ChangeQuery {
     }
 
     fn to_change(&self, id: ArchivedChange, row_key: RowKey, row: &KeyValue<'_>) -> ScannedChange {
+        let object = self.encryption.object(row.key, row.value);
         let mut metadata = None;
-        if !row_key.tombstone {
-            let parsed = self.encryption.metadata(row.key, row.value);
-            // Under a custom etcd prefix, only the value shows that it is an object.
-            if ObjectKey::parse(row.key).is_some() || !parsed.uid.is_empty() {
-                metadata = Some(Box::new(parsed));
-            }
+        // Under a custom etcd prefix, only the value shows that it is an object.
+        if !row_key.tombstone && (object.name().is_some() || !object.metadata().uid.is_empty()) {
+            metadata = Some(Box::new(object.metadata().clone()));
         }
         ScannedChange {
             id,
@@ -290,6 +302,7 @@ impl ChangeQuery {
             value_size: row.value.len() as u64,
             value: if self.loads_values { row.value.to_vec() } else { Vec::new() },
             metadata,
+            claim: object.bound_claim().map(Box::new),
             writer: None,
         }
     }
@@ -312,7 +325,7 @@ impl WriterTracker {
     fn writer_of(&mut self, change: &ScannedChange) -> Option<String> {
         let previous = self.previous.remove(&change.key);
         let metadata = change.metadata.as_ref()?;
-        let entries: Vec<_> = metadata.managers().map(|(name, at)| (name.to_owned(), at)).collect();
+        let entries = metadata.managers().to_vec();
 
         let mut changed = Vec::new();
         for entry in &entries {
@@ -341,13 +354,16 @@ impl WriterTracker {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use etcdr_restore_engine::kubernetes::Object;
     use serde_json::{Value, json};
 
     use super::*;
 
-    /// Returns a write of an object with `metadata`, or a deletion if that is null.
+    /// Returns a write of an object with `metadata`, or a deletion if that is null. A string is the
+    /// whole value.
     pub(crate) fn change(revision: i64, millis: i64, key: &str, metadata: &Value) -> ScannedChange {
-        let value = json!({"metadata": metadata}).to_string();
+        let json = json!({"metadata": metadata}).to_string();
+        let object = Object::plain(key.as_bytes(), metadata.as_str().unwrap_or(&json).as_bytes());
         ScannedChange {
             id: ArchivedChange {
                 timeline: TimelineId { cluster_id: ClusterId(1), number: 0 },
@@ -362,7 +378,8 @@ pub(crate) mod tests {
             lease: 0,
             value_size: 1,
             value: Vec::new(),
-            metadata: (!metadata.is_null()).then(|| Box::new(Metadata::parse(value.as_bytes()))),
+            metadata: (!metadata.is_null()).then(|| Box::new(object.metadata().clone())),
+            claim: None,
             writer: None,
         }
     }

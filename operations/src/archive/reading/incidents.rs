@@ -9,15 +9,15 @@ use std::sync::Arc;
 use chrono::{DateTime, Utc};
 use etcdr_repository::SnapshotName;
 use etcdr_repository::lineages::ArchivedChange;
-use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Selector};
+use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Role, Selector};
 use etcdr_schemas::Revision;
 use etcdr_schemas::escape::key_text;
 use grouping::{Incident, MASS_DELETION_THRESHOLD, find_incidents};
-use removals::{RemovalTracker, Removals, is_routinely_deleted};
+use removals::{RemovalTracker, Removals};
 
 use super::changes::{ChangeQuery, ScannedPeriod, scan_changes};
 use super::finder::Finder;
-use super::key_history::{HistoryQuestion, is_noise};
+use super::key_history::HistoryQuestion;
 use crate::Error;
 use crate::support::at_rest::EncryptionConfig;
 
@@ -97,9 +97,9 @@ pub(crate) async fn read_removals(
     let new_tracker = || RemovalTracker::new(labels.clone());
     let has_objects = may_select_objects(&selector);
     let selects = move |key: &[u8]| {
-        let may_be_cause =
-            has_objects && ObjectKey::parse(key).is_some() && !is_routinely_deleted(key);
-        may_be_cause || selector.matches(key) && !(hides_noise && is_noise(key))
+        let may_be_cause = ObjectKey::parse(key).is_some_and(|name| name.role() == Role::Authored);
+        has_objects && may_be_cause
+            || selector.matches(key) && !(hides_noise && Role::of(key).is_noise())
     };
     let query = ChangeQuery {
         selects: Arc::new(selects),
@@ -139,7 +139,7 @@ fn may_select_objects(selector: &Selector) -> bool {
 }
 
 /// Returns the pinned name of the revision before a change.
-pub(crate) const fn point_before(change: ArchivedChange) -> SnapshotName {
+const fn point_before(change: ArchivedChange) -> SnapshotName {
     SnapshotName::in_timeline(Revision(change.revision.0.saturating_sub(1)), change.timeline)
 }
 
@@ -196,7 +196,7 @@ impl RemovalHistory {
         let rank = |it: &Incident<'_>| (it.is_mass_deletion(), !it.is_routine());
         let mut incident = incidents.into_iter().max_by_key(rank)?;
         if !incident.has_routine_kinds && spans_all_kinds(selector) {
-            incident.members.retain(|member| !is_routinely_deleted(&member.removal.key));
+            incident.members.retain(|member| !member.removal.is_routine_kind());
         }
 
         let keys = incident.keys();
@@ -217,4 +217,4 @@ impl RemovalHistory {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

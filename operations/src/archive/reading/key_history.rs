@@ -5,7 +5,7 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use etcdr_restore_engine::kubernetes::{LabelSelector, ObjectKey, Selector};
+use etcdr_restore_engine::kubernetes::{LabelSelector, Role, Selector};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
 
@@ -30,7 +30,7 @@ pub struct HistoryQuestion {
     /// The end of the period, or `None` for no limit. Changes that were received later are
     /// excluded.
     pub to: Option<DateTime<Utc>>,
-    /// Whether to exclude leases and events, which make up most changes in a cluster.
+    /// Whether to exclude leases, events and similar keys, which make up most changes in a cluster.
     pub hides_noise: bool,
 }
 
@@ -45,11 +45,8 @@ pub struct LabeledKeys {
 impl LabeledKeys {
     /// Applies a change. Returns `true` if its key may have the labels before or after it.
     fn update(&mut self, selector: &LabelSelector, change: &ScannedChange) -> bool {
-        let has_labels = change.metadata.as_ref().is_some_and(|metadata| {
-            let labels = metadata.labels().iter().map(|(key, value)| (&**key, &**value));
-            let is_unreadable = metadata.uid.is_empty() && metadata.labels().is_empty();
-            is_unreadable || selector.matches(labels)
-        });
+        let metadata = change.metadata.as_ref();
+        let has_labels = metadata.is_some_and(|written| selector.matches(written) != Some(false));
         if has_labels {
             self.keys.insert(change.key.clone());
         }
@@ -72,7 +69,9 @@ pub async fn key_history(
     let labels = selector.labels.clone();
     let key = selector.to_string();
     let query = ChangeQuery {
-        selects: Arc::new(move |key| selector.matches(key) && !(hides_noise && is_noise(key))),
+        selects: Arc::new(move |key| {
+            selector.matches(key) && !(hides_noise && Role::of(key).is_noise())
+        }),
         since: labeled.at.map_or(since, |at| at.min(since)),
         to,
         encryption: EncryptionConfig::default(),
@@ -107,12 +106,6 @@ pub async fn key_history(
         restored: period.gaps.restored,
         newest: period.newest,
     })
-}
-
-/// Returns `true` for the key of a Kubernetes Event or Lease.
-pub(crate) fn is_noise(key: &[u8]) -> bool {
-    let noise = ["events", "leases", "masterleases", "peerserverleases"];
-    ObjectKey::parse(key).is_some_and(|it| it.group.is_none() && noise.contains(&it.resource))
 }
 
 fn to_key_change(change: ScannedChange) -> KeyChange {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use etcdr_node::Client;
 use etcdr_restore_engine::kubernetes::{
-    CRD_KEY_PREFIX, ObjectKind, PREFIXES, UnknownFields, decode, has_service,
+    CRD_KEY_PREFIX, ObjectKind, PREFIXES, UnknownFields, has_service,
 };
 use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::{Notice, NoticeKind};
@@ -196,10 +196,13 @@ impl<'a> SandboxKubernetesData<'a> {
         let mut page = self.read_page(CRD_KEY_PREFIX, &[]).await?;
         while !page.is_empty() {
             for entry in &page {
-                let value = self.encryption.open(&entry.key, &entry.value).unwrap_or_default();
-                let Some(kind) = ObjectKind::defined_by(&value) else { continue };
+                let (kind, decoded) = {
+                    let object = self.encryption.object(&entry.key, &entry.value);
+                    (object.defined_kind(), object.decode(UnknownFields::Omitted))
+                };
+                let Some(kind) = kind else { continue };
                 self.api_groups.insert(kind.group);
-                let Some(decoded) = decode(&value, UnknownFields::Omitted) else { continue };
+                let Some(decoded) = decoded else { continue };
                 let mut definition = decoded.json;
                 let conversion = definition.pointer_mut("/spec/conversion");
                 if let Some(conversion) =

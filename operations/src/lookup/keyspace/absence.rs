@@ -1,20 +1,14 @@
 //! Rules out a snapshot by its key index alone, without opening its database.
 
-use std::collections::BTreeMap;
-
 use etcdr_restore_engine::index::IndexSearch;
 use etcdr_restore_engine::kubernetes::Selector;
-use etcdr_restore_engine::mvcc::RowKey;
 use etcdr_schemas::manifest::Manifest;
 use tokio::task::spawn_blocking;
 
-use super::{Keyspace, suits_index};
+use super::Keyspace;
+use super::reader::{KnownDeletions, suits_index};
 use crate::Error;
 use crate::archive::Finder;
-
-/// Keys, each with a record that is known to delete it. An index cannot show that by itself,
-/// because it has only hashes of names.
-pub(crate) type KnownDeletions = BTreeMap<Vec<u8>, RowKey>;
 
 impl Keyspace {
     /// Like [`Keyspace::snapshot`], but returns `None` if the snapshot's index shows that it has

@@ -6,6 +6,7 @@ use etcdr_node::{Client, Error};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd::{self as pb, RangeRequest};
+use serde::{Deserialize, Serialize};
 
 use super::{MAX_KEY_BYTES, RecordEvidence, RecordSummary};
 
@@ -14,7 +15,7 @@ use super::{MAX_KEY_BYTES, RecordEvidence, RecordSummary};
 const MAX_SAMPLES: usize = 32;
 
 /// One version of a key.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeySample {
     pub(crate) key: Vec<u8>,
     pub(crate) created: Revision,

@@ -20,7 +20,7 @@ use etcdr_schemas::{ClusterId, MemberId, NoProgress, RaftIndex, Revision, Snapsh
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use crate::lookup::keyspace::{self, Keyspace, Values};
+use crate::lookup::keyspace::{Keyspace, Values};
 use crate::lookup::records::RecordSummary;
 use crate::platform::layout::DATABASE;
 use crate::platform::layout::{HostLayout, list_paths_with_prefix};
@@ -369,7 +369,8 @@ fn first_corruption(database: &Path) -> Result<Option<(String, bool)>, EngineErr
 /// Returns the UID of the `kube-system` namespace in a database or a backup.
 pub(crate) async fn cluster_uid(keys: Keyspace) -> Option<String> {
     let selector = Selector { keys: vec![KUBE_SYSTEM_KEY.into()], ..Selector::default() };
-    let selection = keyspace::read(keys, selector, Values::All).await.ok()?;
+    // Every version of the namespace has the same UID.
+    let (selection, _unread) = keys.search_readable(selector, Values::All).await.ok()?;
     object_uid(&selection.keys.get(KUBE_SYSTEM_KEY.as_bytes())?.value)
 }
 
@@ -377,7 +378,9 @@ pub(crate) async fn cluster_uid(keys: Keyspace) -> Option<String> {
 pub(crate) async fn version_advice(keys: Keyspace) -> Option<String> {
     let selector =
         Selector { keys: vec![b"/registry/minions/".into()], prefix: true, ..Selector::default() };
-    let nodes = keyspace::read(keys, selector, Values::All).await.ok()?;
+    let (nodes, unread) = keys.search_readable(selector, Values::All).await.ok()?;
+    // An outdated Node would name the wrong version.
+    unread.require_none().ok()?;
     describe_version(nodes.keys.values().map(|node| &node.value[..]))
 }
 

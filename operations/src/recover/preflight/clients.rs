@@ -278,7 +278,7 @@ fn scan_records(
     let mut leased = HashMap::new();
     let mut servers = BTreeSet::new();
     let mut has_objects = false;
-    keys.open_mvcc_records()?.select(&describe, &mut |record| {
+    let unread = keys.open_mvcc_records()?.select_readable(&describe, &mut |record| {
         let ScannedRecord { key, is_leased, is_kubernetes, is_sync, is_server } = record;
         has_objects |= is_kubernetes;
 
@@ -304,7 +304,9 @@ fn scan_records(
         }
     })?;
 
-    impact.api_servers = ApiServers::locate(has_objects, has_api_server, !servers.is_empty());
+    // A corrupt page may have the Node of an API server elsewhere.
+    let may_have_servers = !servers.is_empty() || !unread.is_empty();
+    impact.api_servers = ApiServers::locate(has_objects, has_api_server, may_have_servers);
     for prefix in leased.into_values() {
         *impact.leased_keys.entry(prefix).or_default() += 1;
     }

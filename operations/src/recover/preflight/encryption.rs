@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use etcdr_restore_engine::kubernetes::{ENCRYPTED_PREFIX, Encoding, encoding};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
+use etcdr_restore_engine::scan::Unread;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::{Notice, NoticeKind, Revision};
 use tokio::task::spawn_blocking;
@@ -88,6 +89,10 @@ pub(crate) async fn check_decryptable(
     if !missing.is_empty() {
         return Err(Error::UnknownKeys(missing));
     }
+    if let Err(error) = unconfirmed.unread.require_none() {
+        let text = format!("the encryption keys of some values were not checked: {error}");
+        return Ok(Some(NoticeKind::RecoverKeysUnchecked.with(text)));
+    }
     if unconfirmed.unchecked.is_empty() {
         return Ok(None);
     }
@@ -104,6 +109,7 @@ struct UnconfirmedValues {
     /// Each with the encryption key that it needs.
     undecryptable: BTreeMap<Vec<u8>, String>,
     unchecked: BTreeSet<Vec<u8>>,
+    unread: Unread,
 }
 
 fn find_unconfirmed(
@@ -130,7 +136,8 @@ fn find_unconfirmed(
     // Records arrive in revision order, so a newer version of a key replaces an unreadable older
     // one.
     let mut found = UnconfirmedValues::default();
-    keys.open_mvcc_records()?.select(&check_record, &mut |(key, check, needed_key)| {
+    let records = keys.open_mvcc_records()?;
+    let unread = records.select_readable(&check_record, &mut |(key, check, needed_key)| {
         found.undecryptable.remove(&key);
         found.unchecked.remove(&key);
         if check == KeyCheck::Failed && found.undecryptable.len() < MAX_UNDECRYPTABLE_OBJECTS {
@@ -140,7 +147,7 @@ fn find_unconfirmed(
             found.unchecked.insert(key);
         }
     })?;
-    Ok(found)
+    Ok(UnconfirmedValues { unread, ..found })
 }
 
 /// Returns the provider and the encryption key that a value needs.

@@ -19,6 +19,7 @@ use crate::archive::writing::accounts::stale_accounts_warning;
 use crate::archive::{BuiltPoint, Finder, FoundPoint, MakeFile, PointName};
 use crate::backup_cache::is_unreadable_object;
 use crate::error::recover::RecoverError;
+use crate::get::Check;
 use crate::lookup::keyspace::Keyspace;
 use crate::lookup::{self, BuildOptions, Locate, Purpose, Reference, Resolver};
 use crate::platform::server_token::{BootstrapKeys, Token};
@@ -455,8 +456,7 @@ async fn open_keys(
     }
 
     let resolved = resolver.look_up(reference, Locate).await.into_resolution().result?;
-    let keys = resolver.unchecked_keys(resolved, new_file).await?;
-    Ok(keys.source)
+    resolver.open_keyspace(resolved, Check::None, new_file, &mut Vec::new()).await
 }
 
 /// Returns the reference to a source, or to the database that its `replayed` WAL has produced.

@@ -9,7 +9,7 @@ use std::ops::ControlFlow;
 use etcdr_node::Client;
 use etcdr_repository::HostFile;
 use etcdr_restore_engine::kubernetes::{
-    ENCRYPTED_PREFIX, Encoding, UnknownFields, decode, encoding,
+    ENCRYPTED_PREFIX, Encoding, Object, UnknownFields, encoding,
 };
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::scan::Rows;
@@ -107,7 +107,7 @@ impl Need {
 
 /// Returns the certificates in the ConfigMap of the cluster's CA, or `None` if it is not readable.
 fn published_certificates(value: &[u8]) -> Option<Vec<u8>> {
-    let object = decode(value, UnknownFields::Omitted)?.json;
+    let object = Object::plain(ROOT_CA_KEY, value).decode(UnknownFields::Omitted)?.json;
     Some(object["data"]["ca.crt"].as_str()?.into())
 }
 

@@ -41,13 +41,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::kubernetes::ObjectKey;
-use etcdr_restore_engine::kubernetes::facts::{Details, Owner};
+use etcdr_restore_engine::kubernetes::Owner;
+use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode};
 
 use super::UndeletePreflight;
-use crate::undelete::candidate::ObjectContent;
 use crate::support::object_keys::RegistryRoot;
+use crate::undelete::candidate::ObjectContent;
 use crate::undelete::restart::ControllerManager;
 
 /// A reference from a recreated object to an owner that the collector may have cached as absent.

@@ -3,13 +3,14 @@
 //! The garbage collector deletes an object once all of its owners are gone. The token controller
 //! deletes a token Secret once its ServiceAccount is gone.
 
-use etcdr_restore_engine::kubernetes::facts::{Details, Owner, Reference};
+use etcdr_restore_engine::kubernetes::Owner;
+use etcdr_restore_engine::kubernetes::facts::{Details, Reference};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::undelete::{ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
-use crate::undelete::candidate::ObjectContent;
 use crate::support::object_keys::{SERVICE_ACCOUNTS, describe_key, find_owner_kind};
+use crate::undelete::candidate::ObjectContent;
 
 /// The state of an object's owner after all remaining writes.
 enum OwnerState {

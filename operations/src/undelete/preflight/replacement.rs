@@ -4,12 +4,12 @@ use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
-use crate::undelete::InclusionReason;
-use crate::undelete::candidate::{ObjectContent, UndeleteCandidate};
 use crate::support::object_keys::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, SERVICE_ACCOUNTS, describe_key,
     is_created_with_namespace,
 };
+use crate::undelete::InclusionReason;
+use crate::undelete::candidate::{ObjectContent, UndeleteCandidate};
 use crate::undelete::live::LiveObject;
 use crate::undelete::options::Options;
 

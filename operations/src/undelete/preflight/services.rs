@@ -12,10 +12,10 @@ use etcdr_restore_engine::kubernetes::facts::{Details, Service};
 use etcdr_schemas::report::undelete::ReasonCode;
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
-use crate::undelete::candidate::ObjectContent;
 use crate::support::object_keys::{
     ALLOCATION_RANGES, IP_ADDRESSES, SERVICE_CIDRS, SERVICES, describe_key,
 };
+use crate::undelete::candidate::ObjectContent;
 use crate::undelete::live::LiveClusterState;
 
 /// The ClusterIPs and node ports in use, each with the keys of the live Services that use it.

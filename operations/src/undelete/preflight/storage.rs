@@ -8,11 +8,11 @@ use etcdr_restore_engine::kubernetes::facts::{Details, Reference, Volume};
 use etcdr_schemas::report::undelete::{ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
-use crate::undelete::candidate::ObjectContent;
 use crate::support::object_keys::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, describe_key, is_pvc_key_with_prefix,
     pvc_key_prefixes,
 };
+use crate::undelete::candidate::ObjectContent;
 
 /// Checks the binding of a volume or a claim, and makes a StatefulSet depend on its claims.
 pub(super) fn check_storage_rules(

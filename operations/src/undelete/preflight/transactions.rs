@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcdr_schemas::report::undelete::{Reason, ReasonCode};
 
 use super::RuleFindings;
-use crate::undelete::batches::{MAX_REQUEST_BYTES, MAX_TXN_OPERATIONS, operation_bytes};
-use crate::undelete::candidate::UndeleteCandidate;
 use crate::support::object_keys::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, is_created_with_namespace,
 };
+use crate::undelete::batches::{MAX_REQUEST_BYTES, MAX_TXN_OPERATIONS, operation_bytes};
+use crate::undelete::candidate::UndeleteCandidate;
 
 /// A union-find structure with one set of candidates per transaction.
 pub(super) struct TransactionGroups {

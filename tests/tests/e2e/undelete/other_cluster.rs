@@ -30,7 +30,7 @@ fn unrelated_cluster_is_written_only_by_the_printed_command() {
         let before = staging.revision();
         let args = [&["undelete", "-o", "json"], &source[..], &APPLY_FLAGS].concat();
         let input = if source[0] == "--from" { &export[..] } else { &[] };
-        let refused = run_to_exit(&mut backup.command(&args), input).assert_code(2);
+        let refused = run_to_exit(&mut backup.command(&args), input).assert_code(21);
         assert_eq!(staging.revision(), before, "{source:?}");
 
         let [confirmed] = &refused.suggested_commands()[..] else { panic!("{refused:?}") };
@@ -40,6 +40,29 @@ fn unrelated_cluster_is_written_only_by_the_printed_command() {
         staging.ctl(&["del", "/password"]);
     }
     assert_eq!(backup.run(&pinned).assert_ok().json()["back"], 1);
+}
+
+#[test]
+fn compaction_does_not_make_a_cluster_look_related() {
+    let mut backup = BackupFixture::new();
+    let production = one_member_cluster(&mut backup);
+    production.put("/password", "secret");
+    production.put("/config", "production");
+    backup.save();
+    let file = backup.path("production.db");
+    backup.run(&["snapshot", "export", "latest", &file]).assert_ok();
+
+    let staging = Cluster::new(versions::newest(), 1, &backup.dir().join("staging"));
+    backup.use_cluster(&staging);
+    (0..20).for_each(|n| staging.put("/other", n.to_string()));
+    staging.ctl(&["compact", &staging.revision().to_string()]);
+
+    // A file has no cluster ID.
+    for source in ["latest", &file] {
+        let args = ["undelete", source, "/password", "--yes"];
+        backup.run(&args).assert_code(21).assert_stderr("--allow-other-cluster");
+        assert_eq!(get_value(&staging, "/password"), "", "{source}");
+    }
 }
 
 #[test]

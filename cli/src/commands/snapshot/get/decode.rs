@@ -9,7 +9,7 @@ use std::io::Write as _;
 use etcdr_operations::lookup::keyspace::KeyMatches;
 use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_restore_engine::kubernetes::{
-    DecodedObject, Encoding, LOCAL_PROVIDERS, ManifestMetadata, ObjectKey, encoding, to_manifest,
+    DecodedObject, Encoding, LOCAL_PROVIDERS, ManifestMetadata, encoding, to_manifest,
 };
 use etcdr_schemas::escape::{is_hidden, key_text, shortened};
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
@@ -78,15 +78,13 @@ fn decode_kubernetes_object(
     encryption: &[EncryptionConfig],
     kept: ManifestMetadata,
 ) -> Result<DecodedObject, CliError> {
-    let plaintext = &*EncryptionConfig::open_with_any(encryption, key, value);
-    if let Some(name) = ObjectKey::parse(key)
-        && let Some(manifest) = to_manifest(&name, plaintext, kept)
-    {
+    let object = EncryptionConfig::object_with_any(encryption, key, value);
+    if let Some(manifest) = to_manifest(&object, kept) {
         return Ok(manifest);
     }
 
     let describe = |cause| format!("cannot decode {}: {cause}", shortened(&key_text(key)));
-    Err(match encoding(plaintext) {
+    Err(match encoding(object.plaintext()) {
         Encoding::Encrypted { provider, .. } if LOCAL_PROVIDERS.contains(&provider) => CliError {
             code: ExitCode::Key,
             ..CliError::usage(

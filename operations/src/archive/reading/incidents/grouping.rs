@@ -1,6 +1,7 @@
 //! Decides which removals belong to one incident.
 //!
-//! 1. A removal belongs to the request that caused it, however long it takes.
+//! 1. A removal belongs to the request that caused it, however long it takes. A volume belongs to
+//!    the deletion of its own claim.
 //! 2. Requests in one namespace belong together if each starts within a few seconds of the previous
 //!    one.
 //! 3. Groups that overlap or immediately follow each other are one command across namespaces.
@@ -14,7 +15,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::lineages::ArchivedChange;
 
 use super::causes::find_causes;
-use super::removals::{Removal, Removals, is_routinely_deleted, recorded_release};
+use super::removals::{Removal, Removals, recorded_release};
 
 /// The minimum number of keys in a mass deletion that does not include a namespace.
 pub(super) const MASS_DELETION_THRESHOLD: usize = 10;
@@ -37,8 +38,8 @@ pub(crate) struct Incident<'r> {
     pub(crate) members: Vec<Member<'r>>,
     /// The PersistentVolumes that followed their claims.
     pub(crate) reclaimed_volumes: Vec<&'r Removal>,
-    /// The first namespace, CRD or Helm release that was deleted as a whole.
-    pub(crate) whole: Option<&'r Removal>,
+    /// The namespaces, CRDs and Helm releases that were deleted as a whole.
+    pub(crate) wholes: Vec<&'r Removal>,
     /// Whether only routinely deleted kinds were requested, such as pods.
     pub(crate) has_routine_kinds: bool,
     /// The time of the last request.
@@ -70,16 +71,17 @@ impl<'r> Incident<'r> {
             is_cut: false,
             members: Vec::new(),
             reclaimed_volumes: Vec::new(),
-            whole: None,
-            has_routine_kinds: is_routinely_deleted(&root.key),
+            wholes: Vec::new(),
+            has_routine_kinds: root.is_routine_kind(),
             last_request_at: root.start.at,
         }
     }
 
     fn add(&mut self, member: Member<'r>) {
         let is_release = member.root.uninstalled_release().is_some();
-        if is_release || member.root.is_container() {
-            self.whole.get_or_insert(member.root);
+        let is_known = self.wholes.iter().any(|whole| std::ptr::eq(*whole, member.root));
+        if !is_known && (is_release || member.root.is_container()) {
+            self.wholes.push(member.root);
         }
         // Helm sends a request for each object.
         let request = if is_release { member.removal.start } else { member.root.start };
@@ -89,7 +91,7 @@ impl<'r> Incident<'r> {
 
     fn absorb(&mut self, later: Self) {
         self.last_request_at = self.last_request_at.max(later.last_request_at);
-        self.whole = self.whole.or(later.whole);
+        self.wholes.extend(later.wholes);
         self.members.extend(later.members);
         self.reclaimed_volumes.extend(later.reclaimed_volumes);
     }
@@ -106,7 +108,7 @@ impl<'r> Incident<'r> {
             is_old_release || root.facts.as_ref().is_some_and(|facts| facts.is_short_lived())
         };
         self.has_routine_kinds
-            || self.whole.is_none() && self.members.iter().all(|member| is_routine(member.root))
+            || self.wholes.is_empty() && self.members.iter().all(|member| is_routine(member.root))
     }
 
     pub(super) fn is_mass_deletion(&self) -> bool {
@@ -182,20 +184,20 @@ fn group_by_namespace<'r>(
     let mut groups: Vec<Incident<'r>> = Vec::new();
     let mut group_of_root: HashMap<usize, usize> = HashMap::new();
     let mut open_groups: HashMap<(Option<&str>, bool), usize> = HashMap::new();
-    let mut last_claim: Option<(usize, DateTime<Utc>)> = None;
+    // The group and the time of each deleted claim, by its namespace and name.
+    let mut claims: HashMap<(&str, &str), (usize, DateTime<Utc>)> = HashMap::new();
 
     for (root_index, removal) in members {
         let root = &all[root_index];
-        let resource = removal.object().map(|object| object.resource);
-        if resource == Some("persistentvolumes")
-            && let Some((group, at)) = last_claim
+        if let Some(claim) = removal.facts.as_ref().and_then(|facts| facts.claim.as_ref())
+            && let Some(&(group, at)) = claims.get(&(&*claim.namespace, &*claim.name))
             && removal.start.at - at <= MAX_VOLUME_RECLAIM_DELAY
         {
             groups[group].reclaimed_volumes.push(removal);
             continue;
         }
 
-        let scope = (root.namespace(), is_routinely_deleted(&root.key));
+        let scope = (root.namespace(), root.is_routine_kind());
         let mut found = group_of_root.get(&root_index).copied();
         if found.is_none()
             && !root.is_container()
@@ -214,12 +216,12 @@ fn group_by_namespace<'r>(
         }
 
         groups[group].add(Member { removal, root });
-        if resource.is_some() {
-            group_of_root.insert(root_index, group);
-        }
-        if resource == Some("persistentvolumeclaims") {
-            let latest = last_claim.map_or(removal.last.at, |(_, at)| at.max(removal.last.at));
-            last_claim = Some((group, latest));
+        let Some(object) = removal.object() else { continue };
+        group_of_root.insert(root_index, group);
+        if (object.group, object.resource) == (None, "persistentvolumeclaims")
+            && let Some(namespace) = object.namespace
+        {
+            claims.insert((namespace, object.name), (group, removal.last.at));
         }
     }
     groups

@@ -4,33 +4,11 @@ use std::collections::{HashMap, HashSet};
 
 use chrono::TimeDelta;
 use etcdr_repository::lineages::ArchivedChange;
-use etcdr_restore_engine::kubernetes::{LabelSelector, Metadata, ObjectKey};
+use etcdr_restore_engine::kubernetes::facts::Reference;
+use etcdr_restore_engine::kubernetes::{LabelSelector, Metadata, ObjectKey, Role};
 use etcdr_schemas::Revision;
 
 use crate::archive::reading::changes::ScannedChange;
-
-/// Resources that controllers, expiring leases and finished jobs delete in a healthy cluster.
-const ROUTINELY_DELETED_RESOURCES: [&str; 19] = [
-    "certificatesigningrequests",
-    "ciliumendpoints.cilium.io",
-    "ciliumidentities.cilium.io",
-    "controllerrevisions",
-    "csistoragecapacities",
-    "endpoints",
-    "endpointslices",
-    "events",
-    "ipaddresses",
-    "ipamhandles.crd.projectcalico.org",
-    "jobs",
-    "leases",
-    "masterleases",
-    "peerserverleases",
-    "pods",
-    "replicasets",
-    "resourceclaims",
-    "resourceslices",
-    "volumeattachments",
-];
 
 /// The longest pause within the deletion of a namespace: twice the default grace period of a pod.
 const MAX_NAMESPACE_DELETION_PAUSE: TimeDelta = TimeDelta::seconds(60);
@@ -69,6 +47,8 @@ pub(crate) struct KeyFacts {
     pub(crate) owners: Vec<String>,
     /// The Helm release that installed the object, as `NAMESPACE/NAME`.
     pub(crate) release: Option<String>,
+    /// The claim of a PersistentVolume.
+    pub(crate) claim: Option<Box<Reference>>,
     pub(crate) has_lease: bool,
     /// Whether the object is known not to have the selected labels.
     pub(crate) lacks_labels: bool,
@@ -76,13 +56,13 @@ pub(crate) struct KeyFacts {
 
 impl KeyFacts {
     pub(crate) fn new(metadata: &Metadata, lease: i64, selected: Option<&LabelSelector>) -> Self {
-        let labels = metadata.labels().iter().map(|(name, value)| (name.as_str(), value.as_str()));
         Self {
             uid: metadata.uid.clone(),
-            owners: metadata.owners().map(str::to_owned).collect(),
-            release: metadata.helm_release(),
+            owners: metadata.owners.iter().map(|owner| owner.uid.clone()).collect(),
+            release: metadata.helm_release().map(str::to_owned),
+            claim: None,
             has_lease: lease != 0,
-            lacks_labels: is_readable(metadata) && selected.is_some_and(|it| !it.matches(labels)),
+            lacks_labels: selected.is_some_and(|labels| labels.matches(metadata) == Some(false)),
         }
     }
 
@@ -97,6 +77,11 @@ impl Removal {
         ObjectKey::parse(&self.key)
     }
 
+    /// Returns `true` if a healthy cluster routinely deletes keys like this one.
+    pub(crate) fn is_routine_kind(&self) -> bool {
+        Role::of(&self.key).is_routinely_deleted()
+    }
+
     /// Returns the namespace of the object. A Namespace belongs to itself.
     pub(super) fn namespace(&self) -> Option<&str> {
         namespace_of(&self.object()?)
@@ -108,7 +93,7 @@ impl Removal {
 
     /// Returns `true` for a namespace or a CRD, whose deletion deletes the objects in it.
     pub(super) fn is_container(&self) -> bool {
-        self.object().is_some_and(|object| object.is_namespace() || object.is_definition())
+        self.object().is_some_and(|object| object.is_container())
     }
 
     /// Returns the release if this is Helm's record of one, and an uninstall has marked it. Helm
@@ -205,7 +190,8 @@ impl RemovalTracker {
     fn add_write(&mut self, change: ScannedChange) {
         let metadata = change.metadata.unwrap_or_default();
         let live = self.live.entry(change.key).or_default();
-        live.facts = Some(Box::new(KeyFacts::new(&metadata, change.lease, self.labels.as_ref())));
+        let facts = KeyFacts::new(&metadata, change.lease, self.labels.as_ref());
+        live.facts = Some(Box::new(KeyFacts { claim: change.claim, ..facts }));
         if metadata.has_deletion_begun() {
             live.marks.get_or_insert((change.id, change.id)).1 = change.id;
             live.unreadable_update = None;
@@ -217,7 +203,7 @@ impl RemovalTracker {
         live.unreadable_update = None;
         if change.version == 1 {
             live.created = live.written;
-        } else if !is_readable(&metadata) {
+        } else if !metadata.is_readable() {
             live.unreadable_update = Some(change.id);
         }
     }
@@ -229,7 +215,7 @@ impl RemovalTracker {
         let object = ObjectKey::parse(&change.key)?;
         let namespace = namespace_of(&object)?;
         let is_update = object.is_namespace() && change.version > 1;
-        if !is_update && (!change.is_deletion || is_routinely_deleted(&change.key)) {
+        if !is_update && (!change.is_deletion || object.role().is_routinely_deleted()) {
             return None;
         }
 
@@ -293,7 +279,7 @@ fn find_mistaken_uninstalls(all: &[Removal]) -> Vec<usize> {
         let Some(namespace) = removal.namespace() else { continue };
         if removal.is_start_inferred && removal.uninstalled_release().is_some() {
             inferred.entry(namespace).or_default().push(index);
-        } else if !is_routinely_deleted(&removal.key)
+        } else if !removal.is_routine_kind()
             && let Some(mut records) = inferred.remove(namespace)
             && removal.is_namespace()
             && !removal.is_start_inferred
@@ -303,10 +289,6 @@ fn find_mistaken_uninstalls(all: &[Removal]) -> Vec<usize> {
         }
     }
     mistaken
-}
-
-fn is_readable(metadata: &Metadata) -> bool {
-    !metadata.uid.is_empty() || !metadata.labels().is_empty()
 }
 
 fn namespace_of<'k>(object: &ObjectKey<'k>) -> Option<&'k str> {
@@ -320,13 +302,4 @@ pub(crate) fn recorded_release(object: &ObjectKey<'_>) -> Option<String> {
     }
     let (name, _) = object.name.strip_prefix("sh.helm.release.v1.")?.rsplit_once(".v")?;
     Some(format!("{}/{name}", object.namespace?))
-}
-
-/// Returns `true` if a healthy cluster routinely deletes keys like this one.
-pub(crate) fn is_routinely_deleted(key: &[u8]) -> bool {
-    ObjectKey::parse(key).is_some_and(|object| {
-        let is_token = (object.resource, object.namespace) == ("secrets", Some("kube-system"))
-            && object.name.starts_with("bootstrap-token-");
-        is_token || ROUTINELY_DELETED_RESOURCES.contains(&object.full_resource().as_str())
-    })
 }

@@ -1,5 +1,6 @@
 //! Tests the detection of incidents in scripted changes.
 
+use etcdr_restore_engine::kubernetes::facts::Reference;
 use serde_json::{Value, json};
 
 use super::*;
@@ -9,10 +10,11 @@ use crate::archive::reading::gaps::Stretch;
 
 /// Builds a history from steps such as `5.5 mark namespaces/shop` or `9 delete secrets/shop/s*12`:
 /// the second, the action and the key. `*12` stands for twelve keys, and a fourth word names an
-/// owner's key or a release. An action that ends in `?` was received late.
+/// owner's key, a release or a claim in the namespace `a`.
+/// An action that ends in `?` was received late.
 /// The step that starts with `>` is where the expected deletion begins,
 /// and the revision before it is returned.
-fn build_history(steps: &str, with_churn: bool) -> (RemovalHistory, Option<Revision>) {
+pub(crate) fn build_history(steps: &str, with_churn: bool) -> (RemovalHistory, Option<Revision>) {
     let mut changes: Vec<ScannedChange> = Vec::new();
     let mut expected = None;
     for step in steps.split(';') {
@@ -55,7 +57,7 @@ fn push_changes(changes: &mut Vec<ScannedChange>, millis: i64, words: &[&str]) {
     for key in keys {
         let metadata = match words[0] {
             "delete" => Value::Null,
-            "encrypted" => json!({}),
+            "encrypted" => json!("k8s:enc:kms:v2:vault:x"),
             "mark" => json!({"uid": key, "deletionTimestamp": "2026-01-01T00:00:00Z"}),
             "own" => json!({"uid": key, "ownerReferences": [{"uid": words[2]}]}),
             "install" => json!({"uid": key, "annotations": {
@@ -70,6 +72,10 @@ fn push_changes(changes: &mut Vec<ScannedChange>, millis: i64, words: &[&str]) {
         change.version = if words[0] == "create" { 1 } else { 2 };
         change.lease = i64::from(words[0] == "lease");
         change.is_late = is_late;
+        if words[0] == "bind" {
+            let (namespace, name) = ("a".to_owned(), words[2].to_owned());
+            change.claim = Some(Box::new(Reference { namespace, name, uid: String::new() }));
+        }
         changes.push(change);
     }
 }
@@ -166,9 +172,16 @@ const CASES: &[(&str, &str, usize, &str)] = &[
         "volumes that follow their claims",
         ">0 mark namespaces/a; 5 mark persistentvolumeclaims/a/c*12;
          36 delete persistentvolumeclaims/a/c*12; 41 delete namespaces/a;
-         50 delete persistentvolumes/v*12",
+         49 bind persistentvolumes/v*12 c7; 50 delete persistentvolumes/v*12",
         13,
         "-n a",
+    ),
+    (
+        "volumes of other claims",
+        "0 bind persistentvolumes/v*6 other; 1 delete persistentvolumeclaims/a/c;
+         >16 delete persistentvolumes/v*17",
+        17,
+        "/registry/persistentvolumes/ --prefix",
     ),
     (
         "a namespace that is deleted twice",
@@ -256,7 +269,7 @@ fn unreadable_update_of_a_release_is_an_uninstall_only_if_a_deletion_follows_it(
         let steps = steps.replace("RECORD", "secrets/a/sh.helm.release.v1.r.v1");
         let (history, _) = build_history(&steps, false);
         let incidents = find_incidents(&history.removals[0], &|_| true);
-        let wholes = incidents.iter().filter(|incident| incident.whole.is_some());
+        let wholes = incidents.iter().filter(|incident| !incident.wholes.is_empty());
         assert_eq!(wholes.count(), expected, "{steps}");
     }
 }
@@ -315,11 +328,4 @@ fn a_deletion_whose_start_was_dropped_starts_at_the_first_dropped_removal() {
     removals.dropped_since = removals.all.drain(..5).next().map(|removal| removal.start);
     assert!(find_incidents(removals, &|_| true)[0].is_cut);
     assert_eq!(last_of(&history, "/").unwrap().before.revision(), expected);
-}
-
-#[test]
-fn routine_resources_are_matched_with_their_group() {
-    assert!(is_routinely_deleted(b"/registry/services/endpoints/a/web"));
-    assert!(!is_routinely_deleted(b"/registry/example.com/jobs/a/x"));
-    assert!(!is_routinely_deleted(b"/registry/secrets/a/bootstrap-token-x"));
 }

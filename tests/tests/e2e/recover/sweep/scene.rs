@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use etcdr_operations::lookup::keyspace::{self, Keyspace, Values};
+use etcdr_operations::lookup::keyspace::{Keyspace, Values};
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::buckets;
 use etcdr_restore_engine::kubernetes::Selector;
@@ -325,10 +325,13 @@ impl Scene {
     pub(super) fn revision_in(&self, data_dir: &str) -> i64 {
         let path = self.path(data_dir).join("member/snap/db");
         let selector = Selector { keys: vec!["/".into()], prefix: true, ..Selector::default() };
-        let read = keyspace::read(Keyspace::file(&path).unwrap(), selector, Values::All);
+        let keyspace = Keyspace::file(&path).unwrap();
+        let read = keyspace.search_readable(selector, Values::All);
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let found = runtime.block_on(read).unwrap().keys.into_iter();
+        let (matches, unread) = runtime.block_on(read).unwrap();
+        unread.require_none().unwrap();
+        let found = matches.keys.into_iter();
         let keys: Keys = found.map(|(key, it)| (text(&key), (text(&it.value), it.lease))).collect();
 
         let db = Db::open(LocalFile::open(&path).unwrap()).unwrap();
