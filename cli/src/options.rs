@@ -16,6 +16,9 @@ use crate::given_secrets::{repeatable_path, repeatable_value};
 use crate::help::GLOBAL_OPTIONS_HEADING;
 use crate::overrides::ConfigOverrides;
 
+/// The value of `--public-key` that overrides a configured key with no key.
+pub(crate) const NO_PUBLIC_KEY: &str = "none";
+
 /// The flags that every command accepts, and the settings resolved from them.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = GLOBAL_OPTIONS_HEADING)]
@@ -81,7 +84,7 @@ pub(crate) struct Global {
     identity: Vec<PathBuf>,
 
     /// minisign public key for verifying signatures. Snapshots without a valid signature are
-    /// rejected [config: repository.public_key]
+    /// rejected. `none` ignores the configured key [config: repository.public_key]
     #[arg(long, global = true, value_name = "FILE", env = "ETCDR_PUBLIC_KEY")]
     public_key: Option<PathBuf>,
 
@@ -223,7 +226,11 @@ impl Global {
         if self.public_key.is_some() {
             overrides.unset("--public-key", &["repository.trust"]);
         }
-        overrides.set_path("--public-key", "repository.public_key", self.public_key.as_deref());
+        if self.public_key.as_deref() == Some(Path::new(NO_PUBLIC_KEY)) {
+            overrides.unset("--public-key", &["repository.public_key"]);
+        } else {
+            overrides.set_path("--public-key", "repository.public_key", self.public_key.as_deref());
+        }
         overrides.set_path("--store-cacert", "repository.cacert", self.store_cacert.as_deref());
         overrides.set_path(
             "--credentials",

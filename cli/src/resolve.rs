@@ -149,27 +149,23 @@ impl<'a> RecoveryPointLookup<'a> {
         reference: &Reference,
         file: &MakeFile<'_>,
     ) -> Result<ResolvedWithNotices<Source<BuiltPoint>>> {
-        self.report_lookup(reference, self.look_up_and_build(reference, file).await?).await
+        self.require_repository(reference)?;
+        self.report_lookup(reference, self.resolver.look_up(reference, self.to_read(file)).await)
+            .await
     }
 
-    /// Like [`Self::find_and_build_source`], but prints nothing yet.
-    pub(crate) async fn look_up_and_build(
-        &self,
-        reference: &Reference,
-        file: &MakeFile<'_>,
-    ) -> Result<Lookup<Source<BuiltPoint>>> {
-        self.require_repository(reference)?;
-        let options = BuildOptions {
+    /// Returns the options that build a point in time in `file`, with its full revision history.
+    pub(crate) fn to_read<'f>(&'f self, file: &'f MakeFile<'f>) -> BuildOptions<'f> {
+        BuildOptions {
             purpose: Purpose::Read,
             history: History::All,
             file,
             progress: &self.resolver.progress,
-        };
-        Ok(self.resolver.look_up(reference, options).await)
+        }
     }
 
     /// Prints the notices of a lookup, and returns its source.
-    pub(crate) async fn report_lookup<P>(
+    async fn report_lookup<P>(
         &self,
         reference: &Reference,
         lookup: Lookup<Source<P>>,

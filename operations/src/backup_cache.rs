@@ -74,6 +74,8 @@ pub(crate) enum ObjectRequest {
     TimelineListing,
     /// The deletion log.
     DeletionLog,
+    /// The losses that an operator has accepted.
+    AcceptedLosses,
     /// A listing of some of a timeline's segments.
     SegmentListing(SegmentQuery),
     /// The merged segment that starts at a revision, which is looked up without a listing.
@@ -99,6 +101,7 @@ pub(crate) enum ObjectContent {
     SnapshotListing(Arc<Listing>),
     TimelineListing(Vec<TimelineId>),
     DeletionLog(Ledger),
+    AcceptedLosses(Vec<SnapshotId>),
     SegmentListing(SegmentQuery, Vec<ListedSegment>),
     MergedSegment((TimelineId, Revision), Option<ListedSegment>),
     /// A listed merged segment that has expired since.
@@ -186,6 +189,7 @@ pub(crate) struct ClusterBackupCache {
     snapshots: Option<Arc<Listing>>,
     timeline_ids: Option<Vec<TimelineId>>,
     deletion_log: Option<Ledger>,
+    accepted_losses: Option<Vec<SnapshotId>>,
     segments: Vec<(SegmentQuery, Vec<ListedSegment>)>,
     merged_segments: BTreeMap<(TimelineId, Revision), Option<ListedSegment>>,
     timeline_records: BTreeMap<TimelineId, CachedRead<(TimelineRecord, bool)>>,
@@ -216,6 +220,7 @@ impl ClusterBackupCache {
         self.snapshots = None;
         self.timeline_ids = None;
         self.deletion_log = None;
+        self.accepted_losses = None;
         self.segments.clear();
         self.merged_segments.clear();
         self.timeline_records.clear();
@@ -228,6 +233,7 @@ impl ClusterBackupCache {
             ObjectContent::SnapshotListing(listing) => self.snapshots = Some(listing),
             ObjectContent::TimelineListing(ids) => self.timeline_ids = Some(ids),
             ObjectContent::DeletionLog(ledger) => self.deletion_log = Some(ledger),
+            ObjectContent::AcceptedLosses(ids) => self.accepted_losses = Some(ids),
             ObjectContent::SegmentListing(query, segments) => self.segments.push((query, segments)),
             ObjectContent::MergedSegment(start, segment) => {
                 drop(self.merged_segments.insert(start, segment));
@@ -286,6 +292,11 @@ impl ClusterBackupCache {
     /// that was pruned from them.
     pub(crate) fn deletion_log(&self) -> Result<&Ledger, UncachedObjects> {
         self.deletion_log.as_ref().ok_or_else(|| ObjectRequest::DeletionLog.into())
+    }
+
+    /// Returns the last snapshot before each loss that an operator has accepted.
+    pub(crate) fn accepted_losses(&self) -> Result<&[SnapshotId], UncachedObjects> {
+        self.accepted_losses.as_deref().ok_or_else(|| ObjectRequest::AcceptedLosses.into())
     }
 
     /// Returns the record of a timeline, and whether the record is trusted on its own. If a public

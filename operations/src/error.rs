@@ -176,6 +176,9 @@ pub enum Error {
     },
 
     // Restoring.
+    /// A moving name could mean several recovery points.
+    #[error(transparent)]
+    AmbiguousName(Box<crate::lookup::Ambiguity>),
     /// The result of a restore would be harmful.
     #[error("refusing to restore: {0}")]
     Restore(RestoreRefusal),

@@ -1,20 +1,23 @@
 //! Writes a plain snapshot file in the format of `etcdctl snapshot save`, either from a backup or,
 //! with [`live()`], from a running cluster.
 
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use etcdr_repository::{Identities, Repository, unpack};
+use etcdr_repository::{HostFile, Identities, Repository, unpack};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::stream::as_snapshot_file;
-use etcdr_schemas::{ClusterName, Progress, RunningSha256, Sha256Digest, SnapshotId};
+use etcdr_schemas::manifest::FilesArchive;
+use etcdr_schemas::{ClusterName, Progress, Revision, RunningSha256, Sha256Digest, SnapshotId};
 pub use live::{LiveRequest, SavedLive, live};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::lookup::files::FetchedFile;
+use crate::archive::{BuiltPoint, FoundPoint};
+use crate::lookup::{Choice, Source};
 use crate::support::stop::StopFlag;
 
 mod live;
@@ -77,6 +80,94 @@ pub struct Exported {
     pub sha256: Sha256Digest,
 }
 
+/// The host files of a snapshot.
+pub struct ExportedFiles {
+    /// The ID of the snapshot.
+    pub id: SnapshotId,
+    /// The stored tarball and its files, or `None` if the snapshot has no host files.
+    pub saved: Option<(FilesArchive, Vec<HostFile>)>,
+}
+
+/// Writes the chosen data as a plain snapshot file, and returns the revision too if it is a point in
+/// time. Such a point must have been built at the path of `destination`, if that has one.
+///
+/// # Errors
+/// Fails if the name is in doubt, and in the same cases as [`snapshot`].
+pub async fn recovery_point(
+    choice: Choice<BuiltPoint>,
+    destination: Destination,
+    progress: &Arc<dyn Progress>,
+    stop: &StopFlag,
+) -> Result<(Exported, Option<Revision>), Error> {
+    match choice.confirm()? {
+        Source::Snapshot(opened, stored) => {
+            let (repository, cluster) = (&opened.repository, &opened.settings.config.cluster);
+            let keys = opened.settings.identities()?;
+            let export =
+                snapshot(repository, cluster, stored.id, &keys, destination, progress, stop);
+            Ok((export.await?, None))
+        }
+        Source::PointInTime(_, built) => {
+            let revision = built.found.revision;
+            Ok((point_in_time(built, destination).await?, Some(revision)))
+        }
+        Source::External(file) => {
+            Ok((local_file(&file.path(), file.file.facts.id, destination, stop).await?, None))
+        }
+        Source::File(_) | Source::DataDirectory(_) => Err(not_in_repository()),
+    }
+}
+
+/// Returns the chosen point in time as a complete snapshot file, or `None` for other data.
+///
+/// # Errors
+/// Fails if the name is in doubt, or if the file cannot be written.
+pub async fn temporary_snapshot(choice: Choice<BuiltPoint>) -> Result<Option<BuiltPoint>, Error> {
+    let Source::PointInTime(_, mut built) = choice.confirm()? else { return Ok(None) };
+    built.written.append_checksum().await?;
+    Ok(Some(built))
+}
+
+/// Reads the host files of the chosen snapshot.
+///
+/// # Errors
+/// Fails if the name is in doubt, or if the files cannot be read or decrypted.
+pub async fn host_files(choice: Choice<FoundPoint>) -> Result<ExportedFiles, Error> {
+    let (opened, id) = match choice.confirm()? {
+        Source::Snapshot(opened, stored) => (opened, stored.id),
+        Source::PointInTime(opened, point) => (opened, point.base),
+        Source::External(_) => return Err(Error::NeedsManifest("--files".to_owned())),
+        Source::File(_) | Source::DataDirectory(_) => return Err(not_in_repository()),
+    };
+
+    let manifest = opened.repository.manifest(&opened.settings.config.cluster, &id).await?.manifest;
+    let Some(tarball) = manifest.files.clone() else {
+        return Ok(ExportedFiles { id, saved: None });
+    };
+    let archive = opened.repository.host_archive(&manifest, &opened.settings.identities()?).await?;
+    Ok(ExportedFiles { id, saved: Some((tarball, archive.files)) })
+}
+
+fn not_in_repository() -> Error {
+    let what = "only backups in a repository can be exported".to_owned();
+    Error::Unfit { what, next: "Pass the name of a backup.".into() }
+}
+
+/// Finalizes the database of a point in time, and keeps the file or copies it to the stream.
+async fn point_in_time(built: BuiltPoint, destination: Destination) -> Result<Exported, Error> {
+    let BuiltPoint { found, mut written, .. } = built;
+    let sha256 = written.append_checksum().await?;
+    let exported = Exported { id: found.base, size: written.size, sha256 };
+
+    if let ExportSink::Stream(mut out) = destination.0 {
+        let path = written.path();
+        spawn_blocking(move || io::copy(&mut File::open(path)?, &mut out)).await??;
+    } else {
+        written.keep()?;
+    }
+    Ok(exported)
+}
+
 /// Decrypts and decompresses a snapshot into `destination`, verifying every recorded checksum.
 ///
 /// `stop` is checked between chunks.
@@ -102,19 +193,6 @@ pub async fn snapshot(
     let size =
         spawn_blocking(move || write_chunks(chunks, destination, progress.as_ref())).await??;
     Ok(Exported { id, size, sha256: opened.sha256().await? })
-}
-
-/// Writes an external snapshot as a plain snapshot file, verifying its checksum. For a raw
-/// database, appends the checksum that `etcdutl snapshot restore` expects.
-///
-/// # Errors
-/// Fails in the same cases as [`snapshot`].
-pub async fn external(
-    file: FetchedFile,
-    destination: Destination,
-    stop: &StopFlag,
-) -> Result<Exported, Error> {
-    local_file(&file.path(), file.file.facts.id, destination, stop).await
 }
 
 /// Writes a snapshot file or a raw database that was made from the snapshot `id`.

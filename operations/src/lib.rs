@@ -108,6 +108,7 @@ pub mod inspect;
 pub mod install;
 pub mod keys;
 pub mod list;
+pub mod losses;
 pub mod maintenance;
 pub mod node;
 pub mod prune;

@@ -79,6 +79,7 @@ pub async fn snapshots(
 
     let candidates = inventory.candidates(&proofs, now);
     let lineages = Lineages::with_timelines(&candidates, &inventory.states, &timelines);
+    let lineages = Box::pin(repository.with_accepted_losses(cluster, lineages)).await;
     let recent = newest::window(&candidates);
     let live = repository.live_clusters(cluster, &listing, &lineages, recent).await;
     let clusters = default_on_error(live.map(Some), "the change archive", &mut notes)

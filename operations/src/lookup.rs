@@ -5,8 +5,9 @@
 //! path ─▶ file or data directory ─────────────────────────────────────────────────┴▶ Source
 //! ```
 //! `selection` compares the configured repositories, [`Query`] resolves a name within one of them,
-//! and [`Lookup`] checks the result for newer data. The commands then read the [`Source`]. Each
-//! step returns typed notices, also when it fails, because they often explain the failure.
+//! and [`Lookup`] checks the result for newer data. A command that only reads takes the [`Source`].
+//! One that restores, exports or writes back needs a [`Choice`], which refuses a name in doubt.
+//! Each step returns typed notices, also when it fails, because they often explain the failure.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use crate::support::skipped::is_about_skipped_data;
 
 pub(crate) mod anomalies;
 mod checked;
+mod choice;
 pub mod data_loss;
 pub(crate) mod depth;
 pub mod files;
@@ -39,6 +41,7 @@ mod selection;
 mod signatures;
 
 pub use checked::{LeftBehind, Lookup};
+pub use choice::{Ambiguity, Choice, PendingChoice};
 use depth::Depth;
 pub use depth::{BuildOptions, Locate, Purpose};
 pub(crate) use local::{database_path, snapshot_in_backup_directory, wal_notices};
@@ -161,8 +164,8 @@ pub struct Resolver<'a> {
 }
 
 impl Resolver<'_> {
-    /// Resolves a reference, and checks that the choice leaves no newer data behind. `depth` is
-    /// [`Locate`], or [`BuildOptions`] to also build the database of a point in time.
+    /// Resolves a reference for reading, and warns of the newer data that it leaves behind. `depth`
+    /// is [`Locate`], or [`BuildOptions`] to also build the database of a point in time.
     #[expect(private_bounds, reason = "other crates cannot add a depth")]
     pub async fn look_up<P, D: Depth<P>>(
         &self,

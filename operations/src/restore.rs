@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-pub use choice::{Ambiguity, Choice};
 use chrono::{DateTime, Utc};
 use etcdr_repository::catalog::HighestRevision;
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName, unpack};
@@ -31,13 +30,16 @@ use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
 use etcdr_schemas::stream::TimelineId;
+use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId};
 pub use export::export_with_bumped_revision;
-pub use file::{open_fetched, open_file};
+pub(crate) use file::open_fetched;
+pub use file::open_file;
 pub use nested::check_no_nested_data;
 pub use replay::open_with_replay;
 pub use revision::{check_fixed_bump, highest_in_receipts, low_revision_warning};
-pub use source::{Fallback, Restorable, open, open_source};
+pub use source::{Fallback, open_source};
+pub(crate) use source::{Restorable, open, open_unconfirmed};
 use tokio::task::spawn_blocking;
 
 use crate::archive::writing::accounts::stale_accounts_warning;
@@ -52,7 +54,6 @@ use crate::support::response_timeout::response_timeout;
 use crate::support::stop::{StopFlag, StoppableProgress};
 use crate::{Clock, Error};
 
-mod choice;
 mod export;
 mod file;
 pub(crate) mod members;
@@ -84,6 +85,8 @@ pub struct OpenedSource {
     written_records: Option<Arc<engine::WrittenRecords>>,
     /// The path of a local source and the keys that decrypt it, for reading it again.
     local_file: Option<(PathBuf, Identities)>,
+    /// Whether the source starts from the repository's newest snapshot, and so has its members.
+    is_newest_snapshot: bool,
 }
 
 /// A restore that has been planned and is ready to run.
@@ -94,6 +97,7 @@ pub struct PlannedRestore {
     temporary_file: Option<OutFile>,
     /// The version of a local source when it was opened.
     stamp: Option<FileStamp>,
+    is_newest_snapshot: bool,
 }
 
 /// The maximum number of snapshots to search for the predecessor of a corrupt snapshot.
@@ -108,7 +112,7 @@ const LATER_CHANGES_TIMEOUT: Duration = Duration::from_secs(5);
 /// second would need 70,000 years to reach it.
 const MAX_PLAUSIBLE_REVISION: i64 = i64::MAX / 4;
 
-/// Opens a snapshot in a repository by name. `memory` is this host's local state for the
+/// Opens a snapshot in a repository. `memory` is this host's local state for the
 /// repository.
 ///
 /// # Errors
@@ -117,13 +121,13 @@ const MAX_PLAUSIBLE_REVISION: i64 = i64::MAX / 4;
 pub async fn open_snapshot(
     repository: &Repository,
     cluster: &ClusterName,
-    name: &SnapshotName,
+    id: SnapshotId,
     identities: &Identities,
     memory: &Memory,
     now: DateTime<Utc>,
 ) -> Result<OpenedSource, Error> {
     let finder = Finder::new(repository, cluster, identities, now).with_memory(memory.clone());
-    Ok(open(&finder, Restorable::Snapshot(name)).await?.0)
+    Ok(open(&finder, Restorable::Snapshot(id)).await?.0)
 }
 
 /// Opens a resolved snapshot, and finds the revision that the new cluster must start above.
@@ -157,7 +161,8 @@ pub(crate) async fn open_stored_snapshot(
         response_timeout(LATER_CHANGES_TIMEOUT, later_changes).await.unwrap_or_default();
     let notices = [v2_keys_warning(&manifest), untrusted_revisions_notice(&highest), later_changes];
     let notices = notices.into_iter().flatten().collect();
-    Ok(OpenedSource { highest_seen_revision, notices, ..opened })
+    let is_newest_snapshot = listing.ids.first() == Some(id);
+    Ok(OpenedSource { highest_seen_revision, notices, is_newest_snapshot, ..opened })
 }
 
 /// Returns a note if the change archive has changes that are newer than a snapshot.
@@ -190,7 +195,7 @@ async fn later_changes_notice(
     Some(NoticeKind::RestoreLaterChanges.with(format!(
         "The change archive contains later changes, up to revision {revision} ({}), which this \
          snapshot lacks. To include them, restore `{name}` instead.",
-        at.format("%Y-%m-%d %H:%M:%S UTC")
+        format_point_time(at) + " UTC"
     )))
 }
 
@@ -304,6 +309,7 @@ async fn open_written_point_in_time(
             .collect(),
         taken_at: point.at,
         written_records: written.records.clone(),
+        is_newest_snapshot: listing.ids.first() == Some(&point.base),
         ..OpenedSource::new(spawn_blocking(inspect).await??, bytes)
     })
 }
@@ -330,6 +336,7 @@ impl OpenedSource {
             stamp: None,
             written_records: None,
             local_file: None,
+            is_newest_snapshot: false,
         }
     }
 
@@ -398,6 +405,7 @@ impl OpenedSource {
             stamp,
             written_records,
             local_file: _,
+            is_newest_snapshot,
         } = self;
 
         let mut check_plausible = |location: &str, revision: &Revision| {
@@ -420,7 +428,14 @@ impl OpenedSource {
         options.selection.taken_at = options.selection.taken_at.or(taken_at);
 
         let plan = plan::plan(RestoreRequest { source, options, notices, salvage })?;
-        Ok(PlannedRestore { plan, written_records, bytes, temporary_file, stamp })
+        Ok(PlannedRestore {
+            plan,
+            written_records,
+            bytes,
+            temporary_file,
+            stamp,
+            is_newest_snapshot,
+        })
     }
 }
 
@@ -477,7 +492,7 @@ impl PlannedRestore {
         progress: Arc<dyn Progress>,
         stop: &StopFlag,
     ) -> Result<RestoreReceipt, Error> {
-        let Self { plan, written_records, bytes, temporary_file, stamp } = self;
+        let Self { plan, written_records, bytes, temporary_file, stamp, .. } = self;
         let bytes = match bytes {
             SourceBytes::Chunks(chunks) => SourceBytes::Chunks(stop.guard(chunks)),
             SourceBytes::File(path) => SourceBytes::File(path),

@@ -14,7 +14,7 @@ use object_store::ObjectMeta;
 use crate::cache::Stamp;
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
-use crate::lineages::{Lineages, SnapshotStates};
+use crate::lineages::{Lineages, MAX_EMPTY_STARTS_IN_A_ROW, SnapshotStates};
 use crate::newest::{self, Candidate, Clusters, SnapshotTime, VerificationStatus, WINDOW};
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::sign::MAX_MINISIGN_FILE_BYTES;
@@ -36,6 +36,18 @@ pub struct Listing {
     pub shown: BTreeMap<SnapshotId, ManifestStamps>,
     /// Up to 100 keys that end in `.json` but do not contain a valid snapshot ID.
     pub unknown_keys: Vec<String>,
+}
+
+impl Listing {
+    /// Returns `id` if it is listed, or else a re-encrypted copy, which has its time and revision.
+    #[must_use]
+    pub fn find_copy_of(&self, id: &SnapshotId) -> Option<SnapshotId> {
+        if self.ids.contains(id) {
+            return Some(*id);
+        }
+        let point = (id.time(), id.revision());
+        self.ids.iter().find(|other| (other.time(), other.revision()) == point).copied()
+    }
 }
 
 /// The version stamps of a manifest and its signature, as they appear in a listing.
@@ -441,6 +453,25 @@ impl<'a> RecentSnapshots<'a> {
                 Ok(Some(RecentSnapshot { candidate, loaded: None, distrusted }))
             }
         }
+    }
+
+    /// Returns the last snapshot before each empty start that leads to the newest usable snapshot.
+    /// Their alarms can outlast any window.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`RecentSnapshots::load_next_window`].
+    pub async fn read_ends_before_empty_starts(&self) -> Result<Vec<RecentSnapshot>> {
+        let newest = self.manifests().find(|manifest| manifest.lineage().is_some());
+        let mut next = newest.and_then(Manifest::last_before_empty_start);
+        let mut ends = Vec::new();
+        while ends.len() < MAX_EMPTY_STARTS_IN_A_ROW
+            && let Some(id) = next.and_then(|id| self.listing.find_copy_of(&id))
+            && let Some(end) = self.load_snapshot(&id).await?
+        {
+            next = end.loaded.as_ref().and_then(|loaded| loaded.manifest.last_before_empty_start());
+            ends.push(end);
+        }
+        Ok(ends)
     }
 
     /// Returns the snapshots loaded so far, in the order of their IDs, newest first.

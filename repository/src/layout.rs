@@ -536,6 +536,21 @@ fn classify_report_path(report_path: &str) -> KeyKind {
 /// The maximum length of a member name in a key, before hex encoding.
 const MAX_MEMBER_NAME_BYTES: usize = 100;
 
+/// Returns the prefix of the records of the losses that an operator has accepted.
+pub(crate) fn accepted_losses(cluster: &ClusterName) -> Path {
+    Path::from(format!("{cluster}/recovery/accepted"))
+}
+
+/// Returns the key of the record that accepts the loss after the snapshot `last`.
+pub(crate) fn accepted_loss(cluster: &ClusterName, last: &SnapshotId) -> Path {
+    accepted_losses(cluster).join(format!("{last}.json"))
+}
+
+/// Parses the snapshot ID from a key that [`accepted_loss`] has built.
+pub(crate) fn parse_accepted_loss(key: &Path) -> Option<SnapshotId> {
+    key.filename()?.strip_suffix(".json")?.parse().ok()
+}
+
 /// Returns the prefix of the data loss declarations for the etcd cluster `lost`.
 #[must_use]
 pub fn losses(cluster: &ClusterName, lost: ClusterId) -> Path {

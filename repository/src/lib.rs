@@ -112,6 +112,7 @@ pub mod unpack;
 mod batch_delete;
 mod scan;
 
+mod accepted_losses;
 mod activity;
 pub mod catalog;
 pub mod chain;

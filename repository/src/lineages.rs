@@ -33,7 +33,7 @@ mod uncompared;
 pub use clusters::SplitBrain;
 pub(crate) use clusters::succession;
 pub use evidence::{ArchivedChange, ArchivedTimeline};
-pub use losses::{LOSS_WARNING_PERIOD, Loss};
+pub use losses::{LOSS_WARNING_PERIOD, Loss, MAX_EMPTY_STARTS_IN_A_ROW};
 pub use predecessors::Predecessors;
 pub(crate) use timelines::CONCURRENT_CLUSTER_THRESHOLD;
 
@@ -124,6 +124,8 @@ pub struct Lineages {
     /// ones.
     run_of_snapshot: BTreeMap<SnapshotId, (usize, u64)>,
     run_of_name: BTreeMap<LineageId, usize>,
+    /// The last snapshots before the losses that an operator has accepted.
+    accepted_losses: Vec<SnapshotId>,
 }
 
 /// The last backups of a lineage that has ended.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use etcdr_schemas::claim::{ClaimRecord, MAX_CLAIM_BYTES};
 use etcdr_schemas::hold::{Hold, MAX_HOLD_BYTES};
 use etcdr_schemas::pause::{MAX_PAUSE_BYTES, PauseRecord};
-use etcdr_schemas::recovery::{LossDeclaration, MAX_RECOVERY_BYTES, RecoveryPlan};
+use etcdr_schemas::recovery::{LossAcceptance, LossDeclaration, MAX_RECOVERY_BYTES, RecoveryPlan};
 use etcdr_schemas::repository::{AgentRecipients, CopyRecord};
 use etcdr_schemas::stream::TimelineRecord;
 use futures_util::StreamExt as _;
@@ -81,6 +81,10 @@ impl JsonRecord for TimelineRecord {
 
 impl JsonRecord for CopyRecord {
     const NAME: &str = "copy record";
+}
+
+impl JsonRecord for LossAcceptance {
+    const NAME: &str = "acceptance of a loss";
 }
 
 impl JsonRecord for LossDeclaration {

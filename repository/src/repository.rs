@@ -353,6 +353,15 @@ impl Repository {
         self
     }
 
+    /// Accepts manifests and segments whoever has signed them.
+    #[must_use]
+    pub fn without_public_key(mut self) -> Self {
+        self.public_key = None;
+        // A copy record that counts here must not count under the key.
+        self.copy_record_cache = Arc::default();
+        self
+    }
+
     /// Sets the keys with which the checksums in manifests and segment headers are decrypted.
     #[must_use]
     pub fn with_checksum_keys(mut self, keys: ChecksumKeys) -> Self {

@@ -94,6 +94,13 @@ impl SignatureSubject {
         Self { trusted_comment: format!("etcdr recovery {key}"), timestamp: None }
     }
 
+    /// Returns the subject of the record that accepts the loss after the snapshot `last`. It names
+    /// no repository, so that it also holds in a replica.
+    pub(crate) fn accepted_loss(cluster: &ClusterName, last: &SnapshotId) -> Self {
+        let trusted_comment = format!("etcdr accepted loss {cluster} {last}");
+        Self { trusted_comment, timestamp: Some(last.time()) }
+    }
+
     /// Returns the subject of the record for copies from the repository `source_id`. The record is
     /// dated at the Unix epoch, so that retired keys remain valid for it. This is safe because the
     /// copies have their own signatures.

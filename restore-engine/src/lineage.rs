@@ -10,12 +10,15 @@ use std::ops::ControlFlow;
 use etcdr_schemas::lineage::{RecordRange, State};
 use etcdr_schemas::{ReadAt, Revision};
 
+use self::key_count::{KeyCount, LeafKeys};
 use crate::Result;
 use crate::format::bolt::Db;
 use crate::format::bolt::page::Node;
 use crate::format::facts::{self, ImageFacts};
 use crate::format::mvcc::{KeyValue, RowKey, key_of};
 use crate::kubernetes::{Object, PREFIXES};
+
+mod key_count;
 
 /// The minimum number of records in a stored range, unless the whole database has fewer. A reader
 /// of a manifest must know all but one of them to test a guess at the last.
@@ -84,9 +87,9 @@ impl Measured {
 /// Fails if a page is corrupt or unreadable, or if the `key` bucket is missing.
 pub fn measure<R: ReadAt>(db: &Db<R>, wanted: &[RecordRange]) -> Result<Measured> {
     let (facts, bucket) = facts::read_facts_and_key_bucket(db)?;
-    let mut sums = RangeSums::new(facts.revision, wanted);
-    db.walk_bucket(&bucket, &mut |_, node| {
-        for finding in sums.examine_leaf(node) {
+    let mut sums = RangeSums::new(facts.revision, wanted, db.size() / u64::from(db.page_size()));
+    db.walk_bucket(&bucket, &mut |page, node| {
+        for finding in sums.examine_leaf(page, node) {
             sums.add(finding);
         }
         Ok(ControlFlow::Continue(()))
@@ -103,6 +106,8 @@ pub(crate) enum LeafFinding {
     Bump(Revision),
     /// The UID in a record of the `kube-system` namespace.
     KubeSystem(Revision, Box<str>),
+    /// The keys that the leaf adds.
+    Keys(LeafKeys),
 }
 
 /// The sums of a database's records between all the revisions at which some range starts or ends.
@@ -117,11 +122,12 @@ pub(crate) struct RangeSums {
     sums: Vec<RecordSum>,
     last_bump: Option<Revision>,
     kube_system: Option<(Revision, Box<str>)>,
+    keys: KeyCount,
 }
 
 impl RangeSums {
-    /// Creates empty sums for a database whose revision is `expected` or slightly higher.
-    pub(crate) fn new(expected: Revision, wanted: &[RecordRange]) -> Self {
+    /// Creates empty sums for a database of `pages` whose revision is `expected` or slightly higher.
+    pub(crate) fn new(expected: Revision, wanted: &[RecordRange], pages: u64) -> Self {
         let distances = |factor: i64| {
             std::iter::successors(Some(16_i64), move |distance| distance.checked_mul(factor))
                 .take_while(|distance| *distance < expected.0)
@@ -138,11 +144,12 @@ impl RangeSums {
 
         let sums = vec![RecordSum::default(); (ends.len() + 1) * 2];
         let slot_ends = ends.into_iter().collect();
-        Self { slot_ends, own_ends, wanted, sums, last_bump: None, kube_system: None }
+        let keys = KeyCount::new(pages);
+        Self { slot_ends, own_ends, wanted, sums, last_bump: None, kube_system: None, keys }
     }
 
     /// Returns what a leaf of the `key` bucket contributes if it is in use.
-    pub(crate) fn examine_leaf(&self, node: &Node<'_>) -> Vec<LeafFinding> {
+    pub(crate) fn examine_leaf(&self, page: u64, node: &Node<'_>) -> Vec<LeafFinding> {
         let mut findings = Vec::new();
         for row in node.rows().map_while(std::result::Result::ok) {
             let Some(key) = RowKey::parse(row.key) else { continue };
@@ -163,6 +170,7 @@ impl RangeSums {
             }
             findings.extend(find_landmark(key, row.value));
         }
+        findings.extend(self.keys.examine_leaf(page, node).map(LeafFinding::Keys));
         findings
     }
 
@@ -174,6 +182,7 @@ impl RangeSums {
                     total.merge(sum);
                 }
             }
+            LeafFinding::Keys(keys) => self.keys.add(keys),
             LeafFinding::Bump(revision) => self.last_bump = self.last_bump.max(Some(revision)),
             LeafFinding::KubeSystem(revision, uid) => {
                 self.kube_system = self.kube_system.take().max(Some((revision, uid)));
@@ -188,6 +197,7 @@ impl RangeSums {
         state.fingerprint.ranges = self.own_ranges(facts);
         state.fingerprint.finished_compaction = facts.finished_compact;
         state.fingerprint.last_bump = self.last_bump;
+        state.fingerprint.unleased_keys = Some(self.keys.finish(facts.finished_compact));
         if let Some((_, uid)) = &self.kube_system {
             state.fingerprint.set_kube_system_uid(uid);
         }

@@ -81,8 +81,7 @@ impl RestoreSource {
 
     /// Reads the facts that a restore plan needs from a sequential source, such as a tarball.
     ///
-    /// The source is read twice: once here and once by the restore. The result has no alarms and no
-    /// members.
+    /// The source is read twice: once here and once by the restore. The result has no alarms.
     ///
     /// # Errors
     /// Returns [`Error::Source`] if reading fails, and the same errors as [`crate::restore`] if the
@@ -98,13 +97,14 @@ impl RestoreSource {
         }
 
         let received = intake.finish(&mut sink)?;
+        let facts = sink.finish()?;
         Ok(Self {
             label,
-            facts: sink.finish()?,
+            members: facts.membership.records.clone(),
+            facts,
             form: received.file_format(),
             sha256: received.content_sha256().unwrap_or(received.sha256),
             alarms: Vec::new(),
-            members: Vec::new(),
             expected: None,
         })
     }

@@ -70,6 +70,9 @@ pub struct LineageRecord {
     /// The earlier snapshots that this snapshot was compared with, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checks: Vec<Check>,
+    /// The highest `fingerprint.unleased_keys` of the lineage so far.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub most_unleased_keys: Option<u64>,
     /// The evidence that the next save compares its snapshot with.
     #[serde(default)]
     pub fingerprint: Fingerprint,
@@ -80,7 +83,8 @@ impl LineageRecord {
     #[must_use]
     pub const fn first(snapshot: SnapshotId, fingerprint: Fingerprint) -> Self {
         let id = LineageId::starting_at(snapshot);
-        Self { id, number: 0, origin: None, checks: Vec::new(), fingerprint }
+        let most_unleased_keys = fingerprint.unleased_keys;
+        Self { id, number: 0, origin: None, checks: Vec::new(), most_unleased_keys, fingerprint }
     }
 }
 
@@ -97,6 +101,13 @@ impl Manifest {
         let ranges = &record.fingerprint.ranges;
         let is_own = ranges.last().is_none_or(|range| range.last == self.revision);
         (is_bounded && is_own).then_some(record)
+    }
+
+    /// Returns the last snapshot before etcd started empty, if this lineage began that way.
+    #[must_use]
+    pub fn last_before_empty_start(&self) -> Option<SnapshotId> {
+        let origin = self.lineage()?.origin?;
+        if origin.kind == BreakKind::Reset { Some(origin.previous) } else { None }
     }
 
     /// Stores the snapshot's lineage record.
@@ -233,6 +244,9 @@ pub struct Fingerprint {
     /// The first 16 hex digits of the SHA-256 of the `kube-system` namespace's UID.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kube_system: Option<String>,
+    /// An estimate of the number of keys without a lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unleased_keys: Option<u64>,
 }
 
 impl Fingerprint {

@@ -16,6 +16,18 @@ pub const MAX_RECOVERY_BYTES: u64 = 256 << 10;
 /// The format version of loss declarations and recovery plans.
 pub const RECOVERY_FORMAT: u32 = 1;
 
+/// An operator's statement that the data of an ended lineage is not wanted back, which clears its
+/// alarm. Stored as `<cluster>/recovery/accepted/<last snapshot>.json`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LossAcceptance {
+    /// The format version.
+    pub format: u32,
+    /// The last snapshot before the loss.
+    pub last_snapshot: SnapshotId,
+    /// The time of the statement.
+    pub accepted_at: DateTime<Utc>,
+}
+
 /// A declaration that a member's data is lost, written after its supervisor has checked the disk.
 /// Stored as `<cluster>/recovery/<cluster id>/lost/<member id>.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

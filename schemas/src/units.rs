@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use chrono::{DateTime, FixedOffset, NaiveDateTime, TimeDelta, Utc};
+use chrono::{DateTime, FixedOffset, NaiveDateTime, SubsecRound as _, TimeDelta, Utc};
 use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use jiff::{Timestamp, civil};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -345,6 +345,13 @@ impl FromStr for Zone {
     fn from_str(name: &str) -> Result<Self, UnknownZone> {
         TimeZone::get(name).map(Self).map_err(|_| UnknownZone)
     }
+}
+
+/// Formats the UTC time of a recovery point, so that `@TIME` with this text selects that point.
+/// Changes are dated to the millisecond, and a shorter form would leave out the last ones.
+#[must_use]
+pub fn format_point_time(time: DateTime<Utc>) -> String {
+    time.trunc_subsecs(3).format("%Y-%m-%d %H:%M:%S%.f").to_string()
 }
 
 /// Formats a byte count for people, such as `1023 B` or `1.50 MiB`.

@@ -12,8 +12,8 @@ use etcdr_operations::setup::write_condition::{self, ProbeWriter};
 use etcdr_operations::status::extent::find_oldest_snapshot;
 use etcdr_repository::reports::ReportCursor;
 use etcdr_repository::{
-    AuditReportName, ClusterObjects, DeletedSnapshot, ListingScope, RecentSnapshots, Recipients,
-    Repository, StoreWait, VerificationStatus,
+    AuditReportName, ClusterObjects, DeletedSnapshot, Lineages, ListingScope, RecentSnapshots,
+    Recipients, Repository, StoreWait, VerificationStatus,
 };
 use etcdr_schemas::manifest::{Image, Manifest};
 use etcdr_schemas::{ClusterName, DrillId, SnapshotId};
@@ -318,6 +318,8 @@ async fn summarize_repository(
         }
     }
 
+    let ends_before_empty_starts = recent.read_ends_before_empty_starts().await?;
+
     let clusters = recent.live_clusters().await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot check whether another cluster uses this name");
         recent.clusters()
@@ -370,7 +372,29 @@ async fn summarize_repository(
     let deleted = cache.deleted_snapshots.clone();
     let mut states = recent.states();
     states.set_timelines(cache.archive.timelines.clone());
-    Ok(CatalogSummary { snapshots, images, oldest, deleted, newest, clusters, states })
+    let mut lost_ends = Vec::new();
+    for end in ends_before_empty_starts {
+        if let Some(loaded) = &end.loaded {
+            states.insert(&loaded.manifest);
+            lost_ends.push(end.candidate);
+        }
+    }
+
+    let mut accepted_losses = Vec::new();
+    if Lineages::new(&recent.candidates(), &states).has_loss() {
+        accepted_losses = Box::pin(repository.accepted_losses(cluster)).await;
+    }
+    Ok(CatalogSummary {
+        snapshots,
+        images,
+        oldest,
+        deleted,
+        newest,
+        clusters,
+        lost_ends,
+        states,
+        accepted_losses,
+    })
 }
 
 /// Returns `true` if the snapshot data of `manifest` exists with the expected size. Data that is

@@ -26,8 +26,12 @@ pub(super) struct SnapshotHistory {
     entries: Vec<TimelineEntry>,
     /// The known snapshots. Stored separately because failures can push snapshots out of `entries`.
     known_snapshots: BTreeMap<SnapshotId, Candidate>,
-    /// The evidence about the lineages of the known snapshots.
+    /// The last snapshots before etcd started empty, however old they are.
+    lost_ends: Vec<Candidate>,
+    /// The evidence about the lineages of the known snapshots and the lost ends.
     states: SnapshotStates,
+    /// The last snapshots before the losses that an operator has accepted.
+    accepted_losses: Vec<SnapshotId>,
     /// The snapshots that this agent has found to be corrupt.
     corrupt_ids: BTreeSet<SnapshotId>,
     clusters: Clusters,
@@ -65,7 +69,19 @@ impl SnapshotHistory {
 
     /// Groups the known snapshots into lineages.
     pub(super) fn lineages(&self) -> Lineages {
-        Lineages::new(&self.sorted_known_snapshots(), &self.states)
+        let mut snapshots = self.sorted_known_snapshots();
+        for end in &self.lost_ends {
+            if !self.known_snapshots.contains_key(&end.id) {
+                snapshots.push(*end);
+            }
+        }
+        Lineages::new(&snapshots, &self.states).with_accepted_losses(self.accepted_losses.clone())
+    }
+
+    fn forget_unused_states(&mut self) {
+        self.states.retain(|id| {
+            self.known_snapshots.contains_key(id) || self.lost_ends.iter().any(|end| end.id == *id)
+        });
     }
 
     /// Returns the ID of an etcd cluster's newest snapshot if that snapshot is known to be corrupt.
@@ -130,7 +146,7 @@ impl SnapshotHistory {
         self.failover_snapshot = saved.failed_over.then_some(manifest.id);
         self.insert_known_snapshot(candidate);
         self.states.insert(manifest);
-        self.states.retain(|id| self.known_snapshots.contains_key(id));
+        self.forget_unused_states();
     }
 
     fn build_entry(&self, candidate: &Candidate, schedule: Option<&str>) -> TimelineEntry {
@@ -255,8 +271,10 @@ impl SnapshotHistory {
                 existing.outcome = entry.outcome;
             }
         }
+        self.lost_ends.clone_from(&catalog.lost_ends);
+        self.accepted_losses.clone_from(&catalog.accepted_losses);
         self.states.extend(&catalog.states);
-        self.states.retain(|id| self.known_snapshots.contains_key(id));
+        self.forget_unused_states();
     }
 
     /// Returns the time of the newest known snapshot that was taken for `schedule`.

@@ -11,7 +11,7 @@ use etcdr_schemas::report::{
     CopyStatus, MemberStatus, NewestStatus, ScheduleStatus, StatusReport, StatusWarning,
     StoreStatus, StoredStatus, UpkeepOutcome,
 };
-use etcdr_schemas::units::Span;
+use etcdr_schemas::units::{Span, format_point_time};
 use etcdr_schemas::{Subcommand, file_watch, message};
 
 use super::conditions::{
@@ -421,19 +421,19 @@ fn rollback_warning(
     };
 
     let describe_other = |other: &Loss| {
-        let (time, name) = (format_time(other.time()), other.pinned_name());
+        let (time, name) = (format_point_time(other.time()) + " UTC", other.pinned_name());
         let verb = if other.is_proved { "was" } else { "may have been" };
         format!(" The data of {time} {verb} lost too, and is in {name}.")
     };
     let others = format!(".{}", others.iter().map(describe_other).collect::<String>());
-    let time = format_time(since);
+    let time = format_point_time(since) + " UTC";
     let event = match loss.origin.kind {
         BreakKind::Reset => "restarted with no data",
         _ if loss.is_proved => "was rolled back",
         _ => "was rolled back or restored, and may have lost data",
     };
 
-    let text = if loss.origin.kind == BreakKind::Fork {
+    let mut text = if loss.origin.kind == BreakKind::Fork {
         message![
             format!(
                 "Two copies of the etcd cluster have written to this repository, as after a split \
@@ -455,6 +455,9 @@ fn rollback_warning(
             others
         ]
     };
+    if let Some(advice) = loss.acceptance_advice() {
+        text = message![text, " ", advice, "."];
+    }
     Some(ROLLED_BACK.build_warning(since, now, text))
 }
 

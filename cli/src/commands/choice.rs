@@ -1,73 +1,106 @@
-//! Refuses a name that could mean several recovery points, and prints a command for each.
+//! Prints a command for each recovery point that a refused name could mean.
 
-use etcdr_operations::lookup::Unverified;
-use etcdr_operations::restore::{Ambiguity, Choice};
+use std::ffi::OsStr;
+
+use etcdr_operations::lookup::{Ambiguity, Choice, Lookup, Resolution, Unverified};
 use etcdr_operations::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
-use etcdr_schemas::{ExitCode, Message, Revision, Subcommand, SuggestedCommand, message};
+use etcdr_operations::{Error, exit_code};
+use etcdr_repository::SnapshotName;
+use etcdr_schemas::{ExitCode, Message, Subcommand, SuggestedCommand, message};
 
 use super::rerun::CommandLine;
 use crate::exit::CliError;
-use crate::failure::Result;
-use crate::output;
+use crate::failure::{Failure, Result};
+use crate::options::{Global, NO_PUBLIC_KEY};
+use crate::{output, replicas};
 
-/// Fails with a command for each recovery point, if a name could mean several. `action` is the verb
-/// of the command.
-pub(crate) fn confirm_choice(
-    choice: &Choice,
-    replayed: Option<Revision>,
-    action: &str,
-) -> Result<()> {
-    let Err(ambiguity) = choice.confirm(replayed) else { return Ok(()) };
-    output::print_notices(&ambiguity.unchecked, false);
-    Err(ambiguity_error(&ambiguity, action).into())
-}
+/// Passes the data of `name` to `work`, and prints the notices of the lookup unless the name is
+/// refused. Also returns the exit code that they imply.
+pub(crate) async fn use_choice<P, T>(
+    global: &Global,
+    (name, action): (&SnapshotName, &str),
+    lookup: Lookup<Choice<P>>,
+    work: impl AsyncFnOnce(Choice<P>) -> Result<T, Error>,
+) -> Result<(T, ExitCode)> {
+    let Resolution { result, secondary, notices } = lookup.into_resolution();
+    let result = match result {
+        Ok(choice) => work(choice).await,
+        Err(error) => Err(error),
+    };
+    if let Err(error @ Error::AmbiguousName(_)) = result {
+        return Err(with_choices(error, action));
+    }
 
-fn ambiguity_error(ambiguity: &Ambiguity, action: &str) -> CliError {
-    let Ambiguity { name, chosen, alternatives, unverified, .. } = ambiguity;
-
-    let mut causes = Vec::new();
-    let mut next = Message::default();
-    if let Some(Unverified { cause, key_file, signed, .. }) = unverified {
-        causes.push(cause.as_str());
-        if let Some(point) = signed {
-            let command = command_for(point, chosen).args(["--public-key"]);
-            let label = format!("For the signed data (revision {}), run ", point.revision);
-            next = message![label, command.value(key_file.display()), ". "];
+    output::print_notices(&notices, global.quiet);
+    match result {
+        Ok(done) => Ok((done, exit_code::of_resolution(&notices))),
+        Err(error) => {
+            let global = global.with_secondary_repository(secondary)?;
+            Err(replicas::with_replica_hint(&global, name, error.into()).await)
         }
     }
-    for Alternative { point, kind } in alternatives {
-        let (cause, label) = describe(kind);
-        if !causes.contains(&cause) {
-            causes.push(cause);
-        }
+}
 
-        next = next.then(format!("For {label} (revision {}), run ", point.revision));
+/// Converts the error of a command whose first argument is a name. `action` is its verb.
+pub(crate) fn with_choices(error: Error, action: &str) -> Failure {
+    let Error::AmbiguousName(ambiguity) = error else { return error.into() };
+    output::print_notices(&ambiguity.unchecked, false);
+    CliError {
+        what: format!("cannot {action} `{}`: {}", ambiguity.name, ambiguity.causes()),
+        safe: "Nothing was changed.".into(),
+        next: list_choices(&ambiguity),
+        code: ExitCode::NotCovered,
+    }
+    .into()
+}
+
+fn list_choices(ambiguity: &Ambiguity) -> Message {
+    let Ambiguity { name, chosen, alternatives, unverified, .. } = ambiguity;
+
+    let mut next = Message::default();
+    if let Some(Unverified { key_file, signed: Some(point), .. }) = unverified {
+        let mut command = command_for(point, chosen);
+        if let Some(file) = key_file {
+            command = with_public_key(command, file.as_os_str());
+        }
+        let label = format!("For the signed data (revision {}), run ", point.revision);
+        next = message![label, command, ". "];
+    }
+    for Alternative { point, kind } in alternatives {
+        next = next.then(format!("For {} (revision {}), run ", kind.label(), point.revision));
         if *kind == AlternativeKind::Spooled {
             next = message![next, Subcommand::StreamUpload, ", and then "];
         }
         next = message![next, command_for(point, chosen), ". "];
     }
-    let revision = chosen.revision;
-    let own = match unverified {
-        Some(_) => {
-            format!("If you know who stored the unverified data (revision {revision}), run ")
-        }
-        None => format!("For what `{name}` resolves to (revision {revision}), run "),
-    };
 
-    CliError {
-        what: format!("cannot {action} `{name}`: {}", causes.join("; ")),
-        safe: "Nothing was changed.".into(),
-        next: message![next, own, command_for(chosen, chosen), "."],
-        code: ExitCode::NotCovered,
+    if let Some(Unverified { chosen: point, key_file, .. }) = unverified {
+        let mut command = command_for(point, chosen);
+        if key_file.is_none() {
+            command = with_public_key(command, NO_PUBLIC_KEY.as_ref());
+        }
+        let revision = point.revision;
+        let label =
+            format!("If you know who stored the unverified data (revision {revision}), run ");
+        next = message![next, label, command, "."];
+    } else {
+        let label = format!("For what `{name}` resolves to (revision {}), run ", chosen.revision);
+        next = message![next, label, command_for(chosen, chosen), "."];
     }
+
+    for Alternative { kind, .. } in alternatives {
+        if let AlternativeKind::Lost { acceptance: Some(advice), .. } = kind {
+            next = message![next, " ", advice.clone(), "."];
+        }
+    }
+    next
 }
 
 /// Returns the user's command line with `point` instead of its name, which resolved to `chosen`.
 fn command_for(point: &PinnedPoint, chosen: &PinnedPoint) -> SuggestedCommand {
     let line = CommandLine::current().without_first_argument().with_first_argument(&point.name);
     let mut command = line.into_command();
-    if point != chosen && point.name.starts_with('@') {
+    if point.name != chosen.name && point.name.starts_with('@') {
         // Both flags need a snapshot.
         command.remove_flag("--replay");
         command.args.retain(|arg| arg != "--snapshot-only");
@@ -78,16 +111,7 @@ fn command_for(point: &PinnedPoint, chosen: &PinnedPoint) -> SuggestedCommand {
     command.args(["--repository"]).value(repository)
 }
 
-/// Returns the reason to offer an alternative, and its label.
-fn describe(kind: &AlternativeKind) -> (&str, &'static str) {
-    match kind {
-        AlternativeKind::Lost(cause) => (cause, "the data that the cluster has lost"),
-        AlternativeKind::Newer => ("the backups have newer data", "the newer data"),
-        AlternativeKind::Spooled => {
-            ("this host has changes that were not uploaded", "the changes on this host")
-        }
-        AlternativeKind::Disputed => {
-            ("the dates and the revisions disagree about which backup is newer", "the other backup")
-        }
-    }
+fn with_public_key(mut command: SuggestedCommand, file: &OsStr) -> SuggestedCommand {
+    command.remove_flag("--public-key");
+    command.args(["--public-key"]).value(file.display())
 }

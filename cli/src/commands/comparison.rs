@@ -15,6 +15,7 @@ use etcdr_restore_engine::kubernetes::PLAIN_KEYS;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::{Comparison, KindChanges, ObjectDifference, OmittedDifferences};
+use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{NoticeKind, Revision, SnapshotId, escape};
 
 use super::objects;
@@ -140,7 +141,7 @@ pub(super) fn render_comparison(
         _ => format!("{removed} removed, {restored} restored, {changed} changed"),
     };
 
-    let time = newest_at.format("%Y-%m-%d %H:%M:%S UTC");
+    let time = format_point_time(*newest_at) + " UTC";
     let mut lines = vec![
         format!("compared to   latest backup (revision {newest_revision}, {time})"),
         format!("keys          {totals}"),

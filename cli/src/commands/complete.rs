@@ -96,6 +96,12 @@ fn resolve_global_options(grammar: Command, words: &[&str]) -> Option<Global> {
     Some(global)
 }
 
+/// Returns `true` if `arg` accepts a name such as `latest`.
+fn takes_recovery_point(arg: &Arg) -> bool {
+    let value_name = arg.get_value_names().and_then(<[_]>::first).map_or("", |name| name.as_str());
+    times::is_snapshot_name_arg(arg) || value_name.contains("NAME") && value_name.contains("FILE")
+}
+
 /// Returns all known values of `arg`, from built-in lists, the configuration and the name cache.
 fn completion_candidates(arg: &Arg, global: Option<&Global>) -> BTreeSet<String> {
     let cached = global.and_then(name_cache::cached_completions).unwrap_or_default();
@@ -123,11 +129,37 @@ fn completion_candidates(arg: &Arg, global: Option<&Global>) -> BTreeSet<String>
                 .chain(global.map(|global| global.cluster.to_string()))
                 .collect()
         }
-        _ if times::is_snapshot_name_arg(arg)
-            || value_name.contains("NAME") && value_name.contains("FILE") =>
-        {
+        _ if takes_recovery_point(arg) => {
             ["latest", "now"].map(str::to_owned).into_iter().chain(cached.snapshots).collect()
         }
         _ => BTreeSet::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+    use crate::commands::Cli;
+
+    fn add_commands(command: &Command, words: &str, found: &mut BTreeSet<String>) {
+        if command.get_arguments().any(takes_recovery_point) {
+            found.insert(words.trim().to_owned());
+        }
+        for subcommand in command.get_subcommands() {
+            add_commands(subcommand, &format!("{words} {}", subcommand.get_name()), found);
+        }
+    }
+
+    #[test]
+    fn every_command_that_takes_a_recovery_point_has_a_row_in_the_matrix() {
+        let mut commands = BTreeSet::new();
+        add_commands(&Cli::command(), "", &mut commands);
+
+        let table = include_str!("../../../tests/tests/e2e/rules/commands.txt");
+        let rows = table.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let listed = rows.map(|row| row.split('|').next().unwrap().trim().to_owned());
+        assert_eq!(commands, listed.collect());
     }
 }

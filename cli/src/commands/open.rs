@@ -4,10 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::archive::BuiltPoint;
 use etcdr_operations::drill::open::{self, ApiServerRequest, OpenRequest};
 use etcdr_operations::drill::{Caller, EtcdChoice};
-use etcdr_operations::restore::{self, OpenedSource};
 use etcdr_operations::support::stop::{Interrupted, StopFlag};
 use etcdr_schemas::message::quote;
 use etcdr_schemas::report::OpenReport;
@@ -89,7 +87,14 @@ pub(super) struct Args {
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let request = self.build_request(global)?;
-        let (source, built_database) = self.open_restore_source(global, &request.sandbox).await?;
+        let create_file = || {
+            std::fs::create_dir_all(&request.sandbox)?;
+            scratch::create_file_in(&request.sandbox)
+        };
+        let lookup = RecoveryPointLookup::new(global, self.point);
+        let reference = resolve::parse_backup_reference(global, Path::new(&self.from))?;
+        let source = lookup.find_and_build_source(&reference, &create_file).await?.value;
+
         let caller = Caller {
             clock: Arc::new(context::now),
             progress: progress::for_stderr(global.quiet),
@@ -106,9 +111,8 @@ impl Args {
         let mut running = tokio::select! {
             biased;
             () = stop.raised() => return Err(Interrupted.into()),
-            running = open::open(source, &request, &caller) => running?,
+            running = Box::pin(open::open(&lookup.resolver, source, &request, &caller)) => running?,
         };
-        drop(built_database);
 
         output::print_notices(&running.notices, false);
         if !self.socket && !global.quiet {
@@ -171,28 +175,6 @@ impl Args {
             encryption: objects::read_encryption_config(config_path.as_deref())?,
             token: context::random_hex::<24>()?,
         })
-    }
-
-    /// Opens the data to restore. For a point in time, also returns the database built for it.
-    async fn open_restore_source(
-        &self,
-        global: &Global,
-        sandbox: &Path,
-    ) -> Result<(OpenedSource, Option<BuiltPoint>)> {
-        let create_file = || {
-            std::fs::create_dir_all(sandbox)?;
-            scratch::create_file_in(sandbox)
-        };
-
-        let lookup = RecoveryPointLookup::new(global, self.point);
-        let source = lookup
-            .find_and_build_source(
-                &resolve::parse_backup_reference(global, Path::new(&self.from))?,
-                &create_file,
-            )
-            .await?
-            .value;
-        Ok(restore::open_source(&lookup.resolver, source, false).await?)
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use clap::ArgGroup;
 use etcdr_agent::admin::{Client, Credentials};
-use etcdr_operations::lookup::LeftBehind;
+use etcdr_operations::lookup::PendingChoice;
 use etcdr_operations::platform::MANIFESTS;
 use etcdr_operations::recover::{
     self, Action, AgentFailure, Context, JoinOptions, LeaseChoice, Mode, Outcome, Request,
@@ -406,14 +406,14 @@ impl Args {
         recover::skip_unresponsive_primary(&self.action(), &global.settings).await;
         let name = self.to.clone().unwrap_or(SnapshotName::now());
         let lookup = RecoveryPointLookup::new(global, PointFlags::default());
-        let (selection, left_behind) = lookup.resolver.select(&name).await;
-        let selected = lookup.report_selection(selection)?;
+        let choice = lookup.resolver.begin_choice(&name).await;
+        let selected = lookup.report_selection(choice.selection.clone())?;
         let global = &selected.global;
         if self.to.is_some() {
             self.to = Some(selected.value);
         }
 
-        let request = self.into_request(global, left_behind)?;
+        let request = self.into_request(global, choice)?;
         let agent_address = &global.settings.config.agent.admin.listen;
         let save_with_agent = || save_snapshot_via_agent(agent_address.clone()).boxed_local();
         let context = Context {
@@ -502,7 +502,7 @@ impl Args {
         }
     }
 
-    fn into_request(self, global: &Global, left_behind: LeftBehind) -> Result<Request> {
+    fn into_request(self, global: &Global, choice: PendingChoice) -> Result<Request> {
         let mode = if self.yes {
             Mode::Execute
         } else if self.dry_run {
@@ -537,7 +537,7 @@ impl Args {
             peer_addresses: self.peer_address.into_iter().collect(),
             rehearsal: self.rehearsal,
             is_detailed: crate::details::are_enabled(),
-            left_behind,
+            choice: Some(choice),
             manual_stop: None,
         })
     }

@@ -6,6 +6,7 @@ mod deletions;
 use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
+use etcdr_operations::losses;
 use etcdr_operations::setup::trust::memory::{Memory, Missing};
 use etcdr_operations::setup::trust::recipients::{Anchor, PinState};
 use etcdr_operations::setup::trust::{self, Accepted, NotAccepted};
@@ -45,7 +46,7 @@ pub(super) enum Command {
 /// file with --config.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("what").required(true).multiple(true)
-    .args(["recipient", "no_encryption", "missing", "deletions"]))]
+    .args(["recipient", "no_encryption", "missing", "loss", "deletions"]))]
 pub(super) struct AcceptArgs {
     /// Recipient that etcdr.json now lists, or a file with one per line. Repeat the flag to name
     /// all of them
@@ -76,11 +77,19 @@ pub(super) struct AcceptArgs {
     #[arg(long, value_name = "ID")]
     missing: Vec<SnapshotId>,
 
+    /// End the alarm over the data that was lost after this snapshot, for every host; repeatable
+    ///
+    /// Use this if you rebuilt the cluster on purpose. The alarm prints the ID. The record is
+    /// stored in the repository, and needs the signing key if the backups are signed. The backups
+    /// from before the loss remain.
+    #[arg(long, value_name = "ID")]
+    loss: Vec<SnapshotId>,
+
     /// List the cluster's deletions that are not signed, and sign them with --yes
     ///
     /// `verify` and `audit` warn about such deletions, because an attacker could have made them.
     /// The signatures are stored in the repository, so run this on one host only.
-    #[arg(long, conflicts_with_all = ["recipient", "no_encryption", "repository_id", "missing"])]
+    #[arg(long, conflicts_with_all = ["recipient", "no_encryption", "repository_id", "missing", "loss"])]
     deletions: bool,
 
     /// Sign the deletions instead of only listing them
@@ -272,6 +281,13 @@ impl AcceptArgs {
                  pass --no-encryption instead.",
             )
             .into());
+        }
+
+        if !self.loss.is_empty() {
+            Box::pin(losses::accept(&global.settings, repository, &self.loss, now)).await??;
+            for id in &self.loss {
+                output::print_stderr(format!("accepted the loss after snapshot {id}"));
+            }
         }
 
         let memory = Memory::from_settings(&global.settings);

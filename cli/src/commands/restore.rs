@@ -14,10 +14,12 @@ use std::sync::Arc;
 use clap::ArgGroup;
 use content::ContentFlags;
 use etcdr_operations::archive::BuiltPoint;
-use etcdr_operations::exit_code;
-use etcdr_operations::lookup::{BuildOptions, Purpose, Reference, Resolution, Source};
-use etcdr_operations::restore::{self, Choice, Fallback, OpenedSource, PlannedRestore};
+use etcdr_operations::lookup::{
+    BuildOptions, Choice, PendingChoice, Purpose, Reference, Resolution,
+};
+use etcdr_operations::restore::{self, Fallback, OpenedSource, PlannedRestore};
 use etcdr_operations::support::stop::StopFlag;
+use etcdr_operations::{Error, exit_code};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::{Bump, FileOwner, RestoreOptions};
 use etcdr_schemas::report::{History, RestorePlan, Salvage, SalvageBase, WithAssumptions};
@@ -26,7 +28,7 @@ use replay::ReplayFlags;
 use targets::{RestoreMembership, TargetFlags};
 use tokio::time::Instant;
 
-use super::choice::confirm_choice;
+use super::choice::with_choices;
 use super::comparison;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
@@ -209,10 +211,11 @@ pub(super) struct Args {
 
     /// Restore even if the old cluster is still serving, or the target contains a data directory
     ///
-    /// If a restored member takes the peer address of an old member, etcdr first asks the other old
-    /// members for three seconds, with the configured or saved certificates. If one still serves
-    /// the old cluster, the restore would create a second cluster, so it exits with code 21. A dry
-    /// run only reports that. If no member can be asked, the restore proceeds.
+    /// etcdr first asks the old members for three seconds, with the configured or saved
+    /// certificates. If they still serve the old cluster, and the restored member takes the peer
+    /// address or the data directory of one of them, the restore would create a second cluster, so
+    /// it exits with code 21. So does the restore of a single member while an old member is silent.
+    /// A dry run only reports that. If no member can be asked, the restore proceeds.
     #[arg(long)]
     force: bool,
 
@@ -263,8 +266,8 @@ pub(super) struct Args {
 /// The source of one attempt to restore.
 struct SourceRequest {
     reference: Reference,
-    /// The other meanings of the name that the user typed, or `None` for a file.
-    choice: Option<Choice>,
+    /// The choice for the name that the user typed, or `None` for a file.
+    choice: Option<PendingChoice>,
 }
 
 /// The engine checks a stream of bytes, and does not know the file that it comes from.
@@ -319,13 +322,9 @@ impl Args {
         };
 
         let lookup = RecoveryPointLookup::new(global, self.point);
-        let mut choice = Choice::new(name.clone());
-        let ((mut selection, left_behind), ()) = tokio::join!(
-            lookup.resolver.select(name),
-            choice.add_archived_changes(&lookup.resolver)
-        );
-        choice.add_selection(&selection, &left_behind);
-        selection.notices.extend(left_behind.notices());
+        let choice = lookup.resolver.begin_choice(name).await;
+        let mut selection = choice.selection.clone();
+        selection.notices.extend(choice.left_behind.notices());
 
         let selected = lookup.report_selection(selection)?;
         let global = &selected.global;
@@ -354,7 +353,6 @@ impl Args {
             if let Some(error) = failure.downcast_ref().filter(|_| self.fallback)
                 && source.step_back(&global.settings, error, &scratch_dir, context::now()).await?
             {
-                choice.forget_newer_data();
                 continue;
             }
             return Err(replicas::with_replica_hint(global, name, failure).await);
@@ -519,20 +517,13 @@ impl Args {
         };
 
         let started_at = Instant::now();
-        let found = resolver.look_up(reference, options).await;
-        if let Some(choice) = choice {
-            choice.add_lookup(&found).await;
-        }
-        let confirm = |replayed| match &*choice {
-            Some(choice) => confirm_choice(choice, replayed, "restore"),
-            None => Ok(()),
+        let found = match (&*reference, &*choice) {
+            (Reference::Name(name), Some(choice)) => choice.resolve(resolver, name, options).await,
+            _ => resolver.choose(reference, options).await,
         };
-        if !self.replay.names_wal() {
-            confirm(None)?;
-        }
 
         let Resolution { result, mut notices, .. } = found.into_resolution();
-        if let Some(id) = result.as_ref().ok().and_then(Source::snapshot_id) {
+        if let Some(id) = result.as_ref().ok().and_then(Choice::snapshot_id) {
             *reference = Reference::Name(id.into());
         }
 
@@ -552,11 +543,14 @@ impl Args {
         };
 
         // On success, the notices are printed later, together with the plan's notices.
-        let (opened, built) =
-            opened.await.inspect_err(|_| output::print_notices(&notices, global.quiet))?;
-        if self.replay.names_wal() {
-            confirm(Some(opened.source().facts.revision))?;
-        }
+        let (opened, built) = match opened.await {
+            Ok(opened) => opened,
+            Err(error @ Error::AmbiguousName(_)) => return Err(with_choices(error, "restore")),
+            Err(error) => {
+                output::print_notices(&notices, global.quiet);
+                return Err(error.into());
+            }
+        };
         if built.is_some() && self.dry_run {
             let seconds = started_at.elapsed().as_secs_f64();
             notices.push(NoticeKind::RestoreBuildTime.with(format!(

@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
-use chrono::{DateTime, Utc};
 use etcdr_operations::archive::{self, Gaps, PointName, SurveyedTimeline};
 use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_operations::{Error, exit_code};
 use etcdr_repository::Identities;
 use etcdr_schemas::report::{StreamPart, StreamReport};
+use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{ExitCode, NoticeKind};
 
 use crate::failure::Result;
@@ -183,15 +183,14 @@ fn render_text(report: &StreamReport) -> String {
 
 /// Renders a table with one row for each gapless range of archived revisions.
 pub(in crate::commands) fn render_archived_ranges(parts: &[StreamPart]) -> String {
-    let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S").to_string();
     let rows: Vec<[String; 5]> = parts
         .iter()
         .map(|part| {
             [
                 format!("@r{}", part.first),
                 format!("@r{}", part.last),
-                format_time(part.from),
-                format_time(part.to),
+                format_point_time(part.from),
+                format_point_time(part.to),
                 part.timeline.to_string(),
             ]
         })

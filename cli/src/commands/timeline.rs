@@ -1,11 +1,11 @@
 //! `etcdr timeline`: lists the recovery points of a cluster.
 
-use chrono::{DateTime, Utc};
 use etcdr_operations::archive;
 use etcdr_operations::list::timeline;
 use etcdr_operations::reports::drills;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{PeriodKind, TimelinePeriod, TimelineReport};
+use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
 
 use crate::failure::Result;
@@ -80,9 +80,7 @@ fn render_text(report: &TimelineReport) -> String {
     }
 
     let ids = ShortSnapshotIds::new(report.periods.iter().flat_map(|period| &period.snapshots));
-    let timeline_end = report.periods.last().map(|last| last.to);
-    let rows: Vec<_> =
-        report.periods.iter().map(|period| period_table_row(period, &ids, timeline_end)).collect();
+    let rows: Vec<_> = report.periods.iter().map(|period| period_table_row(period, &ids)).collect();
 
     let columns = [("FROM (UTC)", 0), ("TO", 0), ("REVISIONS", 1), ("RECOVERY POINTS", 0)];
     let table = output::render_table(columns, &rows);
@@ -94,12 +92,7 @@ fn render_text(report: &TimelineReport) -> String {
 }
 
 /// Returns the table row for a period. `timeline_end` is the end time of the last period.
-fn period_table_row(
-    period: &TimelinePeriod,
-    ids: &ShortSnapshotIds,
-    timeline_end: Option<DateTime<Utc>>,
-) -> [String; 4] {
-    let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S").to_string();
+fn period_table_row(period: &TimelinePeriod, ids: &ShortSnapshotIds) -> [String; 4] {
     let revisions = match (period.first, period.last) {
         (Some(first), Some(last)) if first == last => format!("@r{first}"),
         (Some(first), Some(last)) => format!("@r{first} to @r{last}"),
@@ -119,28 +112,21 @@ fn period_table_row(
             } else {
                 format!("; held: {}", held.join(", "))
             };
-            // Earlier periods end with milliseconds, so that restoring to the printed time includes
-            // the period's last change.
-            let to = if Some(period.to) == timeline_end {
-                format_time(period.to)
-            } else {
-                period.to.format("%Y-%m-%d %H:%M:%S%.3f").to_string()
-            };
-            (to, format!("any point in time{held}"))
+            (format_point_time(period.to), format!("any point in time{held}"))
         }
         PeriodKind::Gap if period.first.is_some() => {
-            (format_time(period.to), "by revision only, not by time".to_owned())
+            (format_point_time(period.to), "by revision only, not by time".to_owned())
         }
         PeriodKind::Gap if period.set_back => (
-            format_time(period.to),
+            format_point_time(period.to),
             "snapshots only: etcd's data was rolled back or replaced".to_owned(),
         ),
         PeriodKind::Gap => {
-            (format_time(period.to), "snapshots only: gap in the change archive".to_owned())
+            (format_point_time(period.to), "snapshots only: gap in the change archive".to_owned())
         }
     };
 
     // The newest drill comes first.
     let drilled = period.drilled.first().map(|revision| format!("; drilled: @r{revision}"));
-    [format_time(period.from), to, revisions, description + &drilled.unwrap_or_default()]
+    [format_point_time(period.from), to, revisions, description + &drilled.unwrap_or_default()]
 }

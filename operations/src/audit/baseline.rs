@@ -281,7 +281,14 @@ async fn check_metadata(
 
     facts.timelines = read_timelines(repository, cluster).await;
     let records = (ledger.as_ref(), &facts.timelines[..]);
-    findings.extend(sequence::manifest_sequence_findings(cluster, &facts.manifests, records, now));
+    let accepted = Box::pin(repository.accepted_losses(cluster)).await;
+    findings.extend(sequence::manifest_sequence_findings(
+        cluster,
+        &facts.manifests,
+        records,
+        accepted,
+        now,
+    ));
 
     let listing = inventory.objects.listing();
     findings.extend(segments::check_handover(repository, cluster, &listing, &facts, now).await);

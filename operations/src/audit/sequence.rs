@@ -8,7 +8,8 @@ use etcdr_repository::ledger::{DeletedChains, Ledger};
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::newest::WINDOW;
 use etcdr_repository::{
-    Candidate, Clusters, Lineages, SnapshotStates, SnapshotTime, VerificationStatus, layout, newest,
+    Candidate, Clusters, Lineages, Loss, SnapshotStates, SnapshotTime, VerificationStatus, layout,
+    newest,
 };
 use etcdr_schemas::report::{BreakReport, Finding, Severity};
 use etcdr_schemas::{ClusterId, ClusterName, Sha256Digest, SnapshotId};
@@ -41,12 +42,14 @@ pub(super) fn manifest_sequence_findings(
     cluster: &ClusterName,
     facts: &[AuditedManifest],
     (ledger, timelines): (Option<&Ledger>, &[ArchivedTimeline]),
+    accepted_losses: Vec<SnapshotId>,
     now: DateTime<Utc>,
 ) -> Vec<Finding> {
     let manifest_key = |fact: &AuditedManifest| layout::manifest(cluster, &fact.id).to_string();
     let mut findings = manifest_chain_findings(facts, ledger, now, &manifest_key);
     let candidates: Vec<_> = facts.iter().filter_map(|fact| fact.to_candidate(now)).collect();
-    let lineages = Lineages::with_timelines(&candidates, &snapshot_states(facts), timelines);
+    let lineages = Lineages::with_timelines(&candidates, &snapshot_states(facts), timelines)
+        .with_accepted_losses(accepted_losses);
     findings.extend(consecutive_snapshot_findings(facts, &lineages, now, &manifest_key));
     findings.extend(loss_findings(cluster, &candidates, &lineages, now));
 
@@ -96,17 +99,20 @@ fn loss_findings(
             return None;
         }
 
-        let message = format!("{}; {}", report.origin, report.other_side());
+        let losses = lineages.losses_before(&first.id, now);
+        let alarm = losses.iter().find(|loss| loss.origin == report.origin && loss.is_active);
+        let mut message = format!("{}; {}", report.origin, report.other_side());
+        if let Some(advice) = alarm.and_then(Loss::acceptance_advice) {
+            message = format!("{message}. {advice}");
+        }
         let key = layout::manifest(cluster, &first.id).to_string();
         let finding = kinds::REVISION_BACK.at(key, message);
-        let losses = lineages.losses_before(&first.id, now);
-        let is_active = losses.iter().any(|loss| loss.origin == report.origin && loss.is_active);
         // A cluster with a new ID may have been started on purpose, and has its own finding.
         let is_accidental = report.origin.previous_cluster_id == first.cluster_id
             || candidates
                 .iter()
                 .any(|it| it.cluster_id == first.cluster_id && it.id.time() < first.id.time());
-        Some(if is_active && is_accidental {
+        Some(if alarm.is_some() && is_accidental {
             finding
         } else {
             Finding { severity: Severity::Notice, ..finding }
@@ -407,6 +413,7 @@ mod tests {
             &ClusterName::default(),
             facts,
             (Some(ledger), &[]),
+            Vec::new(),
             time(200),
         );
         findings.into_iter().map(|finding| finding.code).collect()
@@ -625,8 +632,14 @@ mod tests {
         let mut facts = chain_of(5);
         facts.remove(2);
         assert!(
-            manifest_sequence_findings(&ClusterName::default(), &facts, (None, &[]), time(200))
-                .is_empty()
+            manifest_sequence_findings(
+                &ClusterName::default(),
+                &facts,
+                (None, &[]),
+                Vec::new(),
+                time(200)
+            )
+            .is_empty()
         );
     }
 
@@ -634,8 +647,13 @@ mod tests {
     fn snapshots_from_the_future_are_reported_beyond_the_skew() {
         let facts = chain_of(5);
         let count_future = |now| {
-            let findings =
-                manifest_sequence_findings(&ClusterName::default(), &facts, (None, &[]), now);
+            let findings = manifest_sequence_findings(
+                &ClusterName::default(),
+                &facts,
+                (None, &[]),
+                Vec::new(),
+                now,
+            );
             findings.iter().filter(|finding| finding.code == "snapshot.clock.future").count()
         };
         assert_eq!(count_future(time(4) - SKEW), 0);

@@ -167,6 +167,9 @@ impl ObjectSource<'_> {
             ObjectRequest::DeletionLog => {
                 ObjectContent::DeletionLog(repository.ledger(cluster).await?)
             }
+            ObjectRequest::AcceptedLosses => {
+                ObjectContent::AcceptedLosses(Box::pin(repository.accepted_losses(cluster)).await)
+            }
             ObjectRequest::SegmentListing(query) => {
                 let SegmentQuery { timeline, kind, starts, limit } = query.clone();
                 let listed = repository.list_segments(cluster, timeline, kind, starts, limit);

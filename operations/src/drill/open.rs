@@ -26,7 +26,9 @@ use super::request::{Caller, EtcdChoice};
 use super::runner::database_path;
 use super::sandbox::{Sandbox, clean};
 use crate::Error;
-use crate::restore::OpenedSource;
+use crate::archive::BuiltPoint;
+use crate::lookup::{Resolver, Source};
+use crate::restore::open_unconfirmed;
 
 mod api_server;
 mod isolation;
@@ -69,10 +71,12 @@ pub struct TemporaryCluster {
 /// # Errors
 /// Fails if the restore fails or a process does not start. No process or file is left behind.
 pub async fn open(
-    source: OpenedSource,
+    resolver: &Resolver<'_>,
+    source: Source<BuiltPoint>,
     request: &OpenRequest,
     caller: &Caller,
 ) -> Result<TemporaryCluster, Error> {
+    let (source, _built_database) = open_unconfirmed(resolver, source, false).await?;
     let binary = request
         .etcd
         .locate_binaries()

@@ -19,7 +19,6 @@ use crate::archive::{Finder, FoundPoint, WrittenPoint};
 use crate::lookup::{BuildOptions, Purpose, Query};
 use crate::restore::{self, OpenedSource, Restorable};
 use crate::setup::trust::memory::Memory;
-use crate::support::skipped::is_about_skipped_data;
 
 /// The `expected` text of the check that the requested point in time is available.
 const EXPECTED_POINT_AVAILABLE: &str = "an available recovery point";
@@ -53,7 +52,8 @@ impl ScenarioRunner<'_> {
             result => result,
         };
 
-        for notice in notices.iter().filter(|notice| is_about_skipped_data(notice)) {
+        // A restore of the same name would be refused, or end with a warning.
+        for notice in notices.iter().filter(|notice| notice.is_warning()) {
             self.checks.record_warning(
                 names::OPENED,
                 EXPECTED_POINT_AVAILABLE,
@@ -105,8 +105,7 @@ impl ScenarioRunner<'_> {
         let mut opened = restore::open(&finder, Restorable::Point(point, build)).await;
         // An agent has merged the short segments since they were located.
         if opened.as_ref().is_err_and(Error::is_outdated) {
-            let name = SnapshotName::in_timeline(point.revision, point.timeline);
-            opened = Box::pin(restore::open(&finder, Restorable::Name(&name, build))).await;
+            opened = Box::pin(restore::open(&finder, Restorable::Revision(point, build))).await;
         }
         let is_hash_mismatch = |error: &Error| match error {
             Error::Damaged { source, .. } => matches!(**source, Error::Differs { .. }),

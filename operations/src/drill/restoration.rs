@@ -234,7 +234,7 @@ impl ScenarioRunner<'_> {
                 .await
                 .map(|opened| opened.with_leading_notices(notices.clone())),
             Stored::PointInTime(_) => {
-                restore::open(&finder, Restorable::Snapshot(&snapshot)).await.map(|(base, _)| base)
+                restore::open(&finder, Restorable::Snapshot(id)).await.map(|(base, _)| base)
             }
         };
         let opened = opened.map_err(|error| abort(&error))?;

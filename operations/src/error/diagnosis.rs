@@ -190,6 +190,7 @@ impl Diagnose for Error {
                     "."
                 ],
             ),
+            Self::AmbiguousName(ambiguity) => ambiguity.diagnosis(),
             Self::Restore(refusal) => refusal.diagnosis(),
             Self::NoEndpoint => permanent_diagnosis(
                 Usage,

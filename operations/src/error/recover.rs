@@ -254,8 +254,8 @@ impl Diagnose for RecoverError {
             Self::OnlyForeignBackups => (NotCovered, NOTHING_CHANGED_NOTE, FOREIGN_ADVICE.into()),
             Self::NoDatabase(_) => (NotCovered, NOTHING_CHANGED_NOTE, list_sources_advice()),
             Self::CorruptSource { .. } => (Damaged, NOTHING_CHANGED_NOTE, list_sources_advice()),
-            Self::OutputRejected { snapshot, .. } => {
-                (NotCovered, NOTHING_CHANGED_NOTE, rejected_output_advice(*snapshot))
+            Self::OutputRejected { name, snapshot, .. } => {
+                (NotCovered, NOTHING_CHANGED_NOTE, rejected_output_advice(name, *snapshot))
             }
             Self::CannotJoin { .. } => (Failed, NOTHING_DELETED_NOTE, CHECK_URL_ADVICE.into()),
             Self::WrongCluster { .. } => (
@@ -332,14 +332,18 @@ fn list_sources_advice() -> Message {
     message!["Run ", Subcommand::Recover.args(["--restore"]), " to list the other sources."]
 }
 
-fn rejected_output_advice(snapshot: Option<SnapshotId>) -> Message {
+fn rejected_output_advice(name: &str, snapshot: Option<SnapshotId>) -> Message {
     let older = match snapshot {
         Some(id) => Subcommand::Recover.args(["--to"]).value(id),
         None => Subcommand::Recover.args(["--to", "now"]),
     };
+    let mut restore = Subcommand::Restore.command();
+    if name.starts_with('/') {
+        restore = restore.args(["--file"]);
+    }
     message![
-        "This does not show that the data is corrupt. To keep every change, restore it with ",
-        Subcommand::Restore,
+        "This does not show that the data is corrupt. To keep every change, stop etcd and run ",
+        restore.value(name).args(["--data-dir", "DIR", "--replace"]),
         ", which reports such a finding and continues. To give up the latest changes instead, run ",
         older,
         "."

@@ -117,6 +117,11 @@ impl<T> Lookup<T> {
         self.restorable.as_ref()
     }
 
+    /// Returns the secondary repository that the lookup has selected.
+    pub(super) fn secondary(&self) -> Option<&str> {
+        self.resolution.secondary.as_deref()
+    }
+
     pub(crate) const fn unverified(&self) -> Option<&Unverified> {
         self.unverified.as_ref()
     }

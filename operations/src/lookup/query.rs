@@ -127,7 +127,7 @@ impl<'a> Query<'a> {
         depth: D,
     ) -> Lookup<Stored<P>> {
         let verifying = Box::pin(finder.repository.verifying(finder.cluster));
-        let (lookup, verifying) = tokio::join!(Box::pin(self.choose(finder, depth)), verifying);
+        let (lookup, verifying) = tokio::join!(Box::pin(self.search(finder, depth)), verifying);
         let Some(verifying) = verifying else { return lookup };
 
         let used = match lookup.value() {
@@ -149,10 +149,18 @@ impl<'a> Query<'a> {
         let Finder { repository, cluster, identities, now, .. } = *finder;
         let verifying = repository.verifying(cluster).await?;
         let finder = Finder::new(&verifying.repository, cluster, identities, now);
-        Box::pin(self.choose(&finder, Locate)).await.restorable().cloned()
+        Box::pin(self.search(&finder, Locate)).await.restorable().cloned()
     }
 
-    async fn choose<P, D: Depth<P>>(&self, finder: &Finder<'_>, depth: D) -> Lookup<Stored<P>> {
+    /// Returns what the name means if the configured public key is ignored.
+    pub(super) async fn find_without_key(&self, finder: &Finder<'_>) -> Option<PinnedPoint> {
+        let Finder { repository, cluster, identities, now, .. } = *finder;
+        let repository = repository.clone().without_public_key();
+        let finder = Finder::new(&repository, cluster, identities, now);
+        Box::pin(self.search(&finder, Locate)).await.restorable().cloned()
+    }
+
+    async fn search<P, D: Depth<P>>(&self, finder: &Finder<'_>, depth: D) -> Lookup<Stored<P>> {
         let (point, mut seen) = self.search_archive(finder, &depth).await;
         let mut notices = Vec::new();
         let result = match point {
@@ -239,17 +247,15 @@ impl<'a> Query<'a> {
         Some(NoticeKind::LineageBreak.with(text))
     }
 
-    /// Resolves the name like [`Self::find`], but ignores the change archive.
+    /// Finds the snapshot `id`, and appends the warnings about it to `notices`.
     pub(crate) async fn find_snapshot(
-        name: &SnapshotName,
+        id: SnapshotId,
         finder: &Finder<'_>,
         notices: &mut Vec<Notice>,
     ) -> Result<StoredSnapshot, Error> {
-        let query = Query::new(name, true);
-        let (_, mut seen) = query.search_archive(finder, &Locate).await;
-        let result = query.resolve_snapshot(finder, &mut seen, notices).await;
-        let position = result.as_ref().ok().map(|snapshot| snapshot.id.into());
-        let snapshot = Lookup::check(result, position, seen, Vec::new()).report_in(notices)?;
+        let name = id.into();
+        let query = Query::new(&name, true);
+        let snapshot = query.resolve_snapshot(finder, &mut Seen::default(), notices).await?;
 
         if let Some(verifying) = Box::pin(finder.repository.verifying(finder.cluster)).await {
             let unverified = find_unverified(&verifying, finder.cluster, snapshot.objects());

@@ -15,15 +15,15 @@ use futures_util::TryStreamExt as _;
 use crate::archive::{FoundPoint, Position};
 use crate::support::alternative::PinnedPoint;
 
-/// Data that a found key does not verify, although that key has signed other objects.
+/// Data that a public key does not verify, although that key has signed other objects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unverified {
     /// The object, its fault and the key.
     pub cause: String,
     /// The data.
-    pub(crate) chosen: PinnedPoint,
-    /// The file of the key.
-    pub key_file: PathBuf,
+    pub chosen: PinnedPoint,
+    /// The file of a key that was found, or `None` for the configured key.
+    pub key_file: Option<PathBuf>,
     /// What the name means if unverified data is left out. Only a restore looks for that.
     pub signed: Option<PinnedPoint>,
 }
@@ -100,7 +100,7 @@ pub(super) async fn find_unverified(
             "key {key_id} ({}) signs this repository, but does not verify the data: {fault}",
             key_file.display()
         ),
-        key_file: key_file.clone(),
+        key_file: Some(key_file.clone()),
         chosen: used.position.into(),
         signed: None,
     })

@@ -161,8 +161,7 @@ impl ProposalRequest<'_> {
             None => self.snapshot_of_newest_state(&finder, &mut notices).await?,
         };
 
-        let name = SnapshotName::from(snapshot);
-        let open = || restore::open(&finder, Restorable::Snapshot(&name));
+        let open = || restore::open(&finder, Restorable::Snapshot(snapshot));
         let (opened, _) = open().await?;
         let history = revision_history_to_restore(repository, cluster, &snapshot).await?;
         let options_with_bump = |bump| {
@@ -236,7 +235,7 @@ impl ProposalRequest<'_> {
     ) -> Result<SnapshotId, Error> {
         let query = Query::new(name, false).in_archive_of(self.lost);
         let mut lookup_notices = Vec::new();
-        let id = match query.find(finder, &mut lookup_notices).await? {
+        let id = match Box::pin(query.choose(finder, &mut lookup_notices)).await? {
             Stored::Snapshot(snapshot) => snapshot.id,
             Stored::PointInTime(point) if point.revision == point.base.revision() => point.base,
             Stored::PointInTime(_) => {
@@ -261,11 +260,12 @@ impl ProposalRequest<'_> {
         let now = SnapshotName::now_of(self.lost);
         let query = Query::new(&now, false);
         let mut lookup_notices = Vec::new();
-        let saved = match query.find(finder, &mut lookup_notices).await {
+        let saved = match Box::pin(query.choose(finder, &mut lookup_notices)).await {
             Ok(Stored::PointInTime(point)) if point.revision > latest.revision() => {
                 self.folding.save_as_snapshot(finder, query, notices).await
             }
             Ok(_) => Ok(latest),
+            Err(error @ Error::AmbiguousName(_)) => return Err(error),
             Err(error) => Err(error),
         };
         lookup_notices.retain(|notice| is_about_skipped_data(notice) && !notices.contains(notice));
@@ -361,9 +361,8 @@ impl PreparedRestore {
         memory: &Memory,
         now: DateTime<Utc>,
     ) -> Result<Self, Error> {
-        let name = SnapshotName::from(plan.snapshot);
         let finder = Finder::new(repository, cluster, identities, now).with_memory(memory.clone());
-        let (opened, _) = restore::open(&finder, Restorable::Snapshot(&name)).await?;
+        let (opened, _) = restore::open(&finder, Restorable::Snapshot(plan.snapshot)).await?;
 
         // Stage the new data inside the data directory, because that directory cannot be replaced:
         // it contains the data that was moved aside.

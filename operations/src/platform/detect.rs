@@ -288,16 +288,30 @@ pub struct LocalControlPlane {
     pub kubeconfig: PathBuf,
 }
 
+/// Returns this host's member, or `None` if this user can read none.
+fn member_on_this_host() -> Option<LocalMember> {
+    let mut search = MemberSearch::new("");
+    if !is_systemd_running() {
+        search.units = None;
+    }
+    detect(search, HostView::OnDisk).ok()?.member
+}
+
+/// Returns `true` if this host starts etcd on the data directory `path`.
+pub(crate) fn is_data_dir_of_this_host(path: &Path) -> bool {
+    // The directory itself may have been removed.
+    let resolve = |path: &Path| {
+        let in_parent = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+        path.canonicalize().ok().or_else(in_parent).unwrap_or_else(|| path.to_owned())
+    };
+    member_on_this_host().is_some_and(|member| resolve(&member.data_dir) == resolve(path))
+}
+
 impl LocalControlPlane {
     /// Returns the control plane on this host, or `None` if this user can read none.
     #[must_use]
     pub fn detect() -> Option<Self> {
-        let mut search = MemberSearch::new("");
-        if !is_systemd_running() {
-            search.units = None;
-        }
-
-        let member = detect(search, HostView::OnDisk).ok()?.member?;
+        let member = member_on_this_host()?;
         let control_plane = member.profile.control_plane?;
         Some(Self {
             connect: member.connect,

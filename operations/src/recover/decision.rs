@@ -68,6 +68,8 @@ pub(crate) enum Refusal {
     NoConsent(String),
     /// Data that cannot be evaluated may be newer than the result.
     Unevaluated,
+    /// The name of the source could mean other data.
+    Ambiguous,
     /// `--yes` was passed for a backup that etcdr has chosen, and that may be forged.
     Unverified,
     /// `--yes` was passed on a host whose etcd only the operator can control.
@@ -111,6 +113,7 @@ impl Decision {
                 Refusal::CheckFailed => ExitCode::Warnings,
                 Refusal::NoConsent(_)
                 | Refusal::Unevaluated
+                | Refusal::Ambiguous
                 | Refusal::Unverified
                 | Refusal::NotAutomated
                 | Refusal::MoveNotRequested => ExitCode::NotCovered,
@@ -174,6 +177,9 @@ impl Case<'_> {
                 if is_blocked {
                     return Some(Refusal::Unevaluated);
                 }
+                if checks.ambiguity().is_some() {
+                    return Some(Refusal::Ambiguous);
+                }
                 checks.impact_of(&plan.task).missing_consent(request).map(Refusal::NoConsent)
             }
             Mode::Execute if plan.objection == Some(unverified) => Some(Refusal::Unverified),
@@ -190,6 +196,9 @@ impl Case<'_> {
                 }
                 Some(Refusal::Unevaluated)
             }
+            Mode::DryRun if is_undisputed && checks.ambiguity().is_some() => {
+                Some(Refusal::Ambiguous)
+            }
             Mode::DryRun | Mode::Diagnose => failure,
         }
     }
@@ -198,6 +207,15 @@ impl Case<'_> {
     fn preview(self, plan: &RecoveryPlan, checks: &Checks) -> Decision {
         let Self { request, facts, assessment } = self;
         let problem = assessment.after_move;
+        // Data that cannot be evaluated has its own way forward.
+        if let Some(ambiguity) = checks.ambiguity()
+            && plan.objection.is_none()
+            && checks.omissions.blockers().is_none()
+            && facts.proposal.is_none()
+        {
+            return Decision::Choose(self.meanings_of_name(ambiguity));
+        }
+
         let mut steps = match plan.objection {
             Some(TaskObjection::WrongRemedy) => self.advise(problem),
             Some(TaskObjection::ForeignBackup) => self.foreign_backup_steps(),

@@ -40,7 +40,7 @@ use super::step::{Place, Step};
 use crate::Error;
 use crate::archive::BuiltPoint;
 use crate::error::recover::{RecoverError, wrap_error_after_changes};
-use crate::lookup::Source;
+use crate::lookup::Choice;
 use crate::platform::host_file::create_directory;
 use crate::platform::installation::SetAside;
 use crate::platform::layout::host_file_error;
@@ -64,7 +64,7 @@ pub(crate) struct RecoveryRun<'a> {
     impact: ClientImpact,
     omissions: Omissions,
     /// The point in time that the preflight checks built and verified, until it is restored.
-    built_source: Option<Source<BuiltPoint>>,
+    built_source: Option<Choice<BuiltPoint>>,
     receipt: Option<RestoreReceipt>,
     prepared_move: Option<MoveRecord>,
     /// The server token of the cluster to join.

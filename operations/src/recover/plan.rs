@@ -199,7 +199,11 @@ impl RecoveryTask {
         facts: &RecoveryFacts,
         in_source: &[SkippedData],
     ) -> Omissions {
-        let in_source = &[in_source, &request.left_behind.skipped].concat();
+        let mut in_source = in_source.to_vec();
+        if let Some(choice) = &request.choice {
+            in_source.extend_from_slice(&choice.left_behind.skipped);
+        }
+        let in_source = &in_source;
         let database = facts.database.as_ref();
         match self {
             Self::Restore(sources) => {

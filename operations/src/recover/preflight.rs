@@ -24,6 +24,7 @@ use super::probe::connect_options;
 use super::probe::facts::RecoveryFacts;
 use super::request::{JoinOptions, Mode, Request};
 use crate::Error;
+use crate::lookup::Ambiguity;
 use crate::platform::member::LocalMember;
 use crate::support::skipped::SkippedData;
 
@@ -46,6 +47,11 @@ impl Checks {
             return checked.impact.clone();
         }
         ClientImpact::default()
+    }
+
+    /// Returns the reason why the name of the checked source is in doubt, if it is.
+    pub(crate) fn ambiguity(&self) -> Option<&Ambiguity> {
+        self.source.as_ref()?.ambiguity.as_deref()
     }
 
     /// Combines the `result` of the checks with the plan. For a restore, a single verified source
@@ -83,7 +89,8 @@ pub(crate) async fn run_preflight_checks(
     // A run with `--yes` may write to the data disk, and so needs less temporary space.
     let may_write = request.mode == Mode::Execute && facts.proposal.is_none();
     let data_dir = if may_write { Some(facts.data_dir.as_path()) } else { None };
-    let mut search = SourceSearch { context, facts, data_dir, skipped: Vec::new() };
+    let choice = request.choice.as_ref();
+    let mut search = SourceSearch { context, facts, choice, data_dir, skipped: Vec::new() };
 
     let result = if !plan.needs_checks(request) {
         Ok(None)

@@ -9,7 +9,7 @@ use etcdr_schemas::message::SuggestedCommand;
 use etcdr_schemas::{Revision, Subcommand};
 use serde::{Deserialize, Serialize};
 
-use crate::lookup::LeftBehind;
+use crate::lookup::PendingChoice;
 use crate::platform::detect::MANIFESTS;
 
 /// The options for one run of `etcdr recover`.
@@ -55,8 +55,8 @@ pub struct Request {
     pub rehearsal: bool,
     /// `true` to include findings about etcd's internals.
     pub is_detailed: bool,
-    /// The newer data outside the selected repository.
-    pub left_behind: LeftBehind,
+    /// The selection of the repository for `--to`, or else for `now`.
+    pub choice: Option<PendingChoice>,
     /// The command that must precede `--yes`, on a host where only the operator stops etcd. It is
     /// empty if it is unknown. A run replaces this value with the one that it finds on the host.
     pub manual_stop: Option<String>,
@@ -170,6 +170,15 @@ impl Action {
 }
 
 impl Request {
+    /// Gives a global flag of the suggested commands another value.
+    pub(crate) fn set_global_flag(&mut self, flag: &str, value: String) {
+        let (pairs, _) = self.global_arguments.as_chunks_mut();
+        match pairs.iter_mut().find(|[word, _]| word == flag) {
+            Some([_, old]) => *old = value,
+            None => self.global_arguments.extend([flag.to_owned(), value]),
+        }
+    }
+
     /// Returns a diagnosis or a preview of `action`, with only this run's repository and paths.
     /// A rehearsal remains one.
     pub(crate) fn follow_up(&self, action: Action) -> Self {

@@ -12,7 +12,7 @@ use etcdr_schemas::{Revision, SnapshotId};
 use super::open_source;
 use crate::archive::BuiltPoint;
 use crate::export::{Destination, Exported, local_file};
-use crate::lookup::{Resolver, Source};
+use crate::lookup::{Choice, Resolver, Source};
 use crate::platform::layout::DATABASE;
 use crate::support::stop::StopFlag;
 use crate::{Clock, Error};
@@ -33,18 +33,20 @@ impl Drop for ScratchDir {
 /// Fails if the source cannot be restored, or the file cannot be written.
 pub async fn export_with_bumped_revision(
     resolver: &Resolver<'_>,
-    source: Source<BuiltPoint>,
+    choice: Choice<BuiltPoint>,
     destination: Destination,
     clock: Arc<Clock>,
     stop: &StopFlag,
 ) -> Result<(Exported, Revision), Error> {
     let now = clock();
-    let id = match &source {
+    let id = match choice.for_checks() {
         Source::Snapshot(_, snapshot) => snapshot.id,
         Source::PointInTime(_, built) => built.found.base,
         Source::External(file) => file.file.facts.id,
         Source::File(_) | Source::DataDirectory(_) => SnapshotId::new(now, Revision::FIRST, 0),
     };
+    let (opened, _point_in_time) = open_source(resolver, choice, false).await?;
+
     let parent = destination.path().and_then(Path::parent).unwrap_or(&resolver.scratch);
     let name = format!(".etcdr-partial-export-{}", now.timestamp_micros());
     let path = std::path::absolute(parent.join(name))?;
@@ -63,7 +65,6 @@ pub async fn export_with_bumped_revision(
         bump: Bump::Auto { highest_seen: None, margin: DEFAULT_BUMP_MARGIN },
         ..RestoreOptions::new("etcdr restore".into(), cluster, "export".into(), vec![target], now)
     };
-    let (opened, _point_in_time) = open_source(resolver, source, false).await?;
     let progress = Arc::clone(&resolver.progress);
     let receipt = opened.plan(options)?.carry_out(clock, progress, stop).await?;
 

@@ -71,7 +71,7 @@ async fn open_labeled_file(
 ///
 /// # Errors
 /// Fails in the same cases as [`open_file`].
-pub async fn open_fetched(
+pub(crate) async fn open_fetched(
     fetched: &FetchedFile,
     skip_hash_check: bool,
 ) -> Result<OpenedSource, Error> {

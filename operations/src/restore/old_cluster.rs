@@ -1,8 +1,9 @@
 //! Detects a restore in the place of one member of a cluster that is still serving.
 //!
 //! The restored member would form a second cluster at an address of the first, and clients that use
-//! all addresses would write to both. The check asks only the other members that the source or the
-//! replaced data lists, and only if a restored member takes the peer address of a listed one.
+//! all addresses would write to both. The plan need not show that: etcd takes its addresses from
+//! its own settings. So a new cluster of one member is also refused while an old member is silent,
+//! because it is probably meant for that member's host.
 
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use etcdr_repository::HostFile;
 use etcdr_restore_engine::facts::FormerMember;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::restore::old_member;
+use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId, Notice, NoticeKind, Revision};
 use futures_util::future::join_all;
 
@@ -21,7 +23,7 @@ use super::revision::was_restored_after_revision;
 use crate::Error;
 use crate::error::restore::{RestoreRefusal, ServingCluster, ServingState};
 use crate::list::timeline;
-use crate::platform::detect::saved_member;
+use crate::platform::detect::{is_data_dir_of_this_host, saved_member};
 use crate::platform::saved::{find_saved_tls_files, use_saved_tls_files};
 use crate::platform::{LocalControlPlane, SavedFiles};
 use crate::save::health::MAX_CLIENT_URLS;
@@ -49,6 +51,12 @@ struct OldCluster {
     revision: Revision,
     /// The peer addresses of the members that the restore writes.
     taken_addresses: PeerAddresses,
+    /// Whether a target is the data directory of an old member, as far as this host shows.
+    takes_data_dir: bool,
+    /// Whether the new cluster has one member, which would accept writes as soon as it starts.
+    is_single_member: bool,
+    /// Whether the old cluster may serve until the new directories take the place of its own.
+    is_staged: bool,
     new_cluster_id: ClusterId,
 }
 
@@ -61,40 +69,59 @@ struct Response {
 }
 
 /// Asks the old members whether their cluster is still serving. Returns a note if one is running,
-/// but cannot be asked. `new_file` creates the temporary files for saved certificates.
+/// but cannot be asked. `is_staged` allows a member's address while the whole cluster is running.
+/// `new_file` creates the temporary files for saved certificates.
 ///
 /// # Errors
 /// Returns [`RestoreRefusal::ClusterServing`] if the restore would create a second cluster.
 pub async fn check_stopped(
     planned: &PlannedRestore,
+    is_staged: bool,
     settings: &Settings,
     new_file: &(dyn Fn() -> Result<OutFile, Error> + Sync),
     now: DateTime<Utc>,
 ) -> Result<Option<Notice>, RestoreRefusal> {
-    let old = OldCluster::read(planned);
+    let mut old = OldCluster::read(planned, is_staged);
+    if !planned.is_newest_snapshot {
+        old.add_members(&read_newest_members(settings).await);
+    }
     let peers = old.peers_to_ask();
     if peers.is_empty() {
         return Ok(None);
     }
 
-    let configured = settings.own_member().unwrap_or_else(|_| ConnectOptions::new(""));
-    let mut responses = ask(&peers, &configured).await;
+    let mut connect = settings.own_member().unwrap_or_else(|_| ConnectOptions::new(""));
+    let mut responses = ask(&peers, &connect).await;
+    let mut _temporary_files = None;
+    let configured = connect.clone();
     if needs_other_certificates(&responses)
         && let Some(host) = LocalControlPlane::detect()
     {
-        responses = ask(&peers, &host.connect).await;
+        connect = host.connect;
+        responses = ask(&peers, &connect).await;
     }
     if needs_other_certificates(&responses)
         && let Some(files) = read_saved_certificates(settings, &configured).await
     {
-        let mut connect = configured;
-        if let Ok(_temporary_files) = use_saved_tls_files(&mut connect, &files, new_file) {
+        connect = configured;
+        if let Ok(files) = use_saved_tls_files(&mut connect, &files, new_file) {
+            _temporary_files = Some(files);
             responses = ask(&peers, &connect).await;
         }
     }
 
+    // Members may have joined since the last backup.
+    for status in responses.iter().filter_map(|response| response.state.status()) {
+        if old.is_served_by(status) {
+            old.add_members(&status.members);
+        }
+    }
+    let mut joined = old.peers_to_ask();
+    joined.retain(|peer| !peers.contains(peer));
+    responses.extend(ask(&joined, &connect).await);
+
     let Some(mut cluster) = old.find_serving(&responses) else {
-        return Ok(unqueryable_note(&responses));
+        return Ok(old.unqueryable_note(&responses));
     };
     if has_loss_alarm(settings, now).await {
         cluster.state = ServingState::LostData;
@@ -103,14 +130,17 @@ pub async fn check_stopped(
 }
 
 impl OldCluster {
-    fn read(planned: &PlannedRestore) -> Self {
+    fn read(planned: &PlannedRestore, is_staged: bool) -> Self {
         let (source, report) = (planned.source(), planned.report());
         let mut old = Self {
             members: source.members.clone(),
             member_ids: source.facts.membership.members.clone(),
-            cluster_ids: Vec::new(),
+            cluster_ids: Vec::from_iter(source.facts.membership.cluster_id()),
             revision: source.facts.revision,
             taken_addresses: PeerAddresses::default(),
+            takes_data_dir: false,
+            is_single_member: report.members.len() == 1,
+            is_staged,
             new_cluster_id: report.cluster_id,
         };
 
@@ -119,6 +149,7 @@ impl OldCluster {
             let urls = member.peer_urls.iter().map(String::as_str);
             old.taken_addresses = old.taken_addresses.with_urls(urls);
 
+            old.takes_data_dir |= is_data_dir_of_this_host(data_dir.as_ref());
             let wal_dir = member.wal_dir.as_deref().map(AsRef::as_ref);
             if let Some(replaced) = old_member(data_dir.as_ref(), wal_dir) {
                 old.members.extend(replaced.members);
@@ -128,16 +159,28 @@ impl OldCluster {
         old
     }
 
+    fn add_members(&mut self, members: &[Member]) {
+        for Member { name, peer_urls, client_urls, .. } in members.iter().cloned() {
+            self.members.push(FormerMember { name, peer_urls, client_urls });
+        }
+    }
+
+    /// Returns `true` if a restored member has the peer address or the directory of an old one.
+    fn takes_place_of_member(&self) -> bool {
+        let takes_address = self.members.iter().any(|member| self.is_taken(&member.peer_urls));
+        self.takes_data_dir || takes_address && !self.is_staged
+    }
+
     /// Returns the name and each client URL of the members that the restore does not replace.
-    /// Returns none if the restore is to other addresses, as for a clone.
-    fn peers_to_ask(&self) -> Vec<(&str, &str)> {
+    /// Returns none for several members at other addresses, as for a clone.
+    fn peers_to_ask(&self) -> Vec<(String, String)> {
         let mut peers = Vec::new();
-        if !self.members.iter().any(|member| self.is_taken(&member.peer_urls)) {
+        if !self.takes_place_of_member() && !self.is_single_member {
             return peers;
         }
         for member in self.members.iter().filter(|member| !self.is_taken(&member.peer_urls)) {
             for url in member.client_urls.iter().take(MAX_CLIENT_URLS) {
-                let peer = (member.name.as_str(), url.as_str());
+                let peer = (member.name.clone(), url.clone());
                 if !peers.contains(&peer) {
                     peers.push(peer);
                 }
@@ -156,7 +199,7 @@ impl OldCluster {
         let mut found = None;
         for Response { name, url, state } in responses {
             let Some(status) = state.status() else { continue };
-            if !self.is_served_by(status) {
+            if !self.is_served_by(status) || !self.would_split(status, responses) {
                 continue;
             }
 
@@ -179,6 +222,40 @@ impl OldCluster {
         found
     }
 
+    /// Returns `true` if the restored member may start in the place of a member that `status` lists.
+    fn would_split(&self, status: &MemberStatus, responses: &[Response]) -> bool {
+        let takes_address = self.members.iter().any(|member| self.is_taken(&member.peer_urls));
+        // A cluster of one member stops before the restored member can use its directory.
+        if takes_address && !self.is_staged || self.takes_data_dir && status.members.len() > 1 {
+            return true;
+        }
+
+        let is_silent = |member: &Member| {
+            let mut own = responses.iter().filter(|response| response.name == member.name);
+            member.id != status.member_id && own.all(Response::is_silent)
+        };
+        self.is_single_member && status.members.iter().any(is_silent)
+    }
+
+    /// Returns a note if a member whose place is taken may have peers that cannot be asked.
+    fn unqueryable_note(&self, responses: &[Response]) -> Option<Notice> {
+        if !self.takes_place_of_member() && !responses.iter().any(Response::is_silent) {
+            return None;
+        }
+        for Response { name, state, .. } in responses {
+            let has_responded =
+                responses.iter().any(|other| other.name == *name && other.state.status().is_some());
+            if matches!(state, MemberState::Unqueryable(_)) && !has_responded {
+                return Some(NoticeKind::RestoreOldCluster.with(format!(
+                    "Make sure that the old cluster is stopped before you start this member: \
+                     {name} {}",
+                    state.describe()
+                )));
+            }
+        }
+        None
+    }
+
     /// Returns `true` if `status` is from a member that stays, and that serves this cluster or
     /// another restore of it. Members that were restored with the same plan do not count.
     fn is_served_by(&self, status: &MemberStatus) -> bool {
@@ -193,23 +270,42 @@ impl OldCluster {
 
         status.cluster_id != self.new_cluster_id
             && (lists_taken_address
-                || self.member_ids.contains(&status.member_id)
+                || status.members.iter().any(|member| self.member_ids.contains(&member.id))
                 || self.cluster_ids.contains(&status.cluster_id)
                 || was_restored_after_revision(status.revision, self.revision))
     }
 }
 
+impl Response {
+    const fn is_silent(&self) -> bool {
+        use MemberState::{ConnectionRefused, NotReady, Unreachable};
+        matches!(self.state, ConnectionRefused | NotReady | Unreachable)
+    }
+}
+
+/// Returns the members in the newest snapshot, which may have joined after the source was saved.
+async fn read_newest_members(settings: &Settings) -> Vec<Member> {
+    let read = async {
+        let cluster = &settings.config.cluster;
+        let repository = settings.open().await.ok()?;
+        let listing = repository.list(cluster).await.ok()?;
+        let newest = repository.listed_manifest(cluster, &listing, listing.ids.first()?).await;
+        Some(newest.ok()?.manifest.members)
+    };
+    response_timeout(PEER_TIMEOUT, read).await.ok().flatten().unwrap_or_default()
+}
+
 /// Queries all `peers` at once.
-async fn ask(peers: &[(&str, &str)], connect: &ConnectOptions) -> Vec<Response> {
+async fn ask(peers: &[(String, String)], connect: &ConnectOptions) -> Vec<Response> {
     let mut queries = Vec::new();
-    for &(name, url) in peers {
+    for (name, url) in peers {
         let mut options = connect.with_endpoint(url);
         options.dial_timeout = REQUEST_TIMEOUT;
         options.command_timeout = REQUEST_TIMEOUT;
         queries.push(async move {
             let state = response_timeout(PEER_TIMEOUT, query_member_state(&options)).await;
             let state = state.unwrap_or(MemberState::Unreachable);
-            Response { name: name.to_owned(), url: url.to_owned(), state }
+            Response { name: name.clone(), url: url.clone(), state }
         });
     }
     join_all(queries).await
@@ -256,23 +352,8 @@ async fn has_loss_alarm(settings: &Settings, now: DateTime<Utc>) -> bool {
     matches!(response_timeout(REPOSITORY_TIMEOUT, read).await, Ok(Some(_)))
 }
 
-fn unqueryable_note(responses: &[Response]) -> Option<Notice> {
-    for Response { name, state, .. } in responses {
-        let has_responded =
-            responses.iter().any(|other| other.name == *name && other.state.status().is_some());
-        if matches!(state, MemberState::Unqueryable(_)) && !has_responded {
-            return Some(NoticeKind::RestoreOldCluster.with(format!(
-                "Make sure that the old cluster is stopped before you start this member: {name} {}",
-                state.describe()
-            )));
-        }
-    }
-    None
-}
-
 #[cfg(test)]
 mod tests {
-    use etcdr_schemas::manifest::Member;
     use etcdr_schemas::{RaftIndex, Term};
 
     use super::*;
@@ -300,6 +381,9 @@ mod tests {
             cluster_ids: Vec::new(),
             revision: Revision(100),
             taken_addresses: PeerAddresses::default().with_urls(urls.iter().map(String::as_str)),
+            takes_data_dir: false,
+            is_single_member: restored.len() == 1,
+            is_staged: false,
             new_cluster_id: ClusterId(NEW),
         }
     }
@@ -332,11 +416,49 @@ mod tests {
     }
 
     #[test]
-    fn only_a_restore_to_an_old_address_asks_the_remaining_members() {
-        for (restored, expected) in [("c", "ab"), ("bc", "a"), ("abc", ""), ("x", ""), ("xy", "")] {
+    fn only_a_clone_of_several_members_asks_nobody() {
+        for (restored, expected) in
+            [("c", "ab"), ("bc", "a"), ("abc", ""), ("x", "abc"), ("xy", "")]
+        {
             let old = old_cluster(restored);
-            let asked: String = old.peers_to_ask().iter().map(|(name, _)| *name).collect();
+            let asked: String = old.peers_to_ask().iter().map(|(name, _)| name.as_str()).collect();
             assert_eq!(asked, expected, "{restored}");
+        }
+    }
+
+    #[test]
+    fn serving_cluster_stops_a_restore_that_may_replace_one_of_its_members() {
+        // The restored hosts, other signs, the members now, those that respond, and the refusal.
+        let cases = [
+            ("x", "", "abc", "abc", false),
+            ("x", "", "abc", "ab", true),
+            ("x", "", "abcd", "abc", true),
+            ("x", "", "ab", "ab", false),
+            ("x", "", "abc", "", false),
+            ("x", "directory", "abc", "abc", true),
+            ("x", "directory", "a", "a", false),
+            ("xy", "", "abc", "ab", false),
+            ("c", "staged", "abc", "ab", false),
+            ("c", "staged directory", "abc", "ab", true),
+        ];
+        for (restored, signs, members, responding, expected) in cases {
+            let mut old = old_cluster(restored);
+            old.takes_data_dir = signs.contains("directory");
+            old.is_staged = signs.contains("staged");
+            old.is_single_member &= !old.is_staged;
+
+            let mut responses = Vec::new();
+            for host in members.chars() {
+                let mut state = MemberState::ConnectionRefused;
+                if responding.contains(host) {
+                    let status = status(OLD, members, 100);
+                    let member_id = member_id(OLD, host);
+                    state = MemberState::Serving(MemberStatus { member_id, ..status });
+                }
+                responses.push(Response { name: host.to_string(), url: String::new(), state });
+            }
+            let is_refused = old.find_serving(&responses).is_some();
+            assert_eq!(is_refused, expected, "{restored} {signs} {members} {responding}");
         }
     }
 

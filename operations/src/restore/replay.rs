@@ -24,10 +24,10 @@ use etcdr_schemas::{Notice, NoticeKind, Progress, Sha256Digest};
 use tokio::task::spawn_blocking;
 
 use super::file::open_database;
-use super::{OpenedSource, open_source};
+use super::{OpenedSource, open_unconfirmed};
 use crate::Error;
 use crate::archive::{BuiltPoint, MakeFile};
-use crate::lookup::{Resolver, Source};
+use crate::lookup::{Choice, Resolver, Source};
 use crate::salvage::backups::NewestBackups;
 use crate::salvage::base_selection::ReplayBaseSelection;
 use crate::salvage::member_dir::MemberDir;
@@ -37,7 +37,7 @@ use crate::support::skipped::SkippedData;
 
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 
-/// Opens a source like [`open_source`], and replays a WAL on it. The WAL is either the data
+/// Opens a source like [`super::open_source`], and replays a WAL on it. The WAL is either the data
 /// directory's own or the one that `options` specifies. `new_file` creates temporary files, ideally
 /// on the target's file system.
 ///
@@ -48,6 +48,26 @@ const WRITE_BUFFER_BYTES: usize = 1 << 20;
 /// ([`EngineError::NoBase`]), or if the WAL does not continue the snapshot
 /// ([`EngineError::WalMismatch`]).
 pub async fn open_with_replay(
+    resolver: &Resolver<'_>,
+    choice: Choice<BuiltPoint>,
+    skip_hash_check: bool,
+    options: &ReplayOptions,
+    new_file: &MakeFile<'_>,
+) -> Result<(OpenedSource, Option<BuiltPoint>), Error> {
+    if options.wal.is_none() {
+        return replay(resolver, choice.confirm()?, skip_hash_check, options, new_file).await;
+    }
+
+    // The WAL may have the newer data that the name leaves behind.
+    let continue_with_wal = async |source| {
+        let (opened, built) = replay(resolver, source, skip_hash_check, options, new_file).await?;
+        let revision = opened.source.facts.revision;
+        Ok(((opened, built), revision))
+    };
+    choice.confirm_replayed(continue_with_wal).await
+}
+
+async fn replay(
     resolver: &Resolver<'_>,
     source: Source<BuiltPoint>,
     skip_hash_check: bool,
@@ -66,7 +86,7 @@ pub async fn open_with_replay(
             );
         }
         (source, Some(wal)) => {
-            let (snapshot, _) = open_source(resolver, source, false).await?;
+            let (snapshot, _) = open_unconfirmed(resolver, source, false).await?;
             job.replay_on_snapshot(snapshot, &MemberDir::around_wal(wal)).await?
         }
         (Source::File(path), None)
@@ -74,7 +94,7 @@ pub async fn open_with_replay(
         {
             job.open_readable_records(&path, Survey::default(), Vec::new()).await?
         }
-        (source, None) => return open_source(resolver, source, skip_hash_check).await,
+        (source, None) => return open_unconfirmed(resolver, source, skip_hash_check).await,
     };
     Ok((opened, None))
 }

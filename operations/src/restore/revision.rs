@@ -1,6 +1,7 @@
 //! Compares the revision of a restored cluster with the revisions that its targets have reached.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, Target};
 use etcdr_restore_engine::restore::{old_member, receipt_paths};
@@ -9,7 +10,13 @@ use etcdr_schemas::{Notice, NoticeKind, Revision, Subcommand, SuggestedCommand};
 use serde_json::Value;
 
 use crate::error::restore::RestoreRefusal;
+use crate::platform::detect::is_data_dir_of_this_host;
+use crate::setup::settings::Settings;
 use crate::setup::state::read_json;
+use crate::support::response_timeout::response_timeout;
+
+/// The timeout for listing the snapshots. A file can be restored while the repository is down.
+const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the highest revision at which an earlier restore into `targets` started its cluster. The
 /// receipts record it even if the data directories are lost.
@@ -20,15 +27,19 @@ pub fn highest_in_receipts(targets: &[Target]) -> Option<Revision> {
 }
 
 /// Checks that a bump that depends only on the source cannot reuse the revisions of an earlier
-/// restore into the same directory.
+/// restore into the same directory. A restore on which etcd has never run has used no revision.
 ///
 /// # Errors
 /// Returns [`RestoreRefusal::RevisionReached`] if a receipt has a higher revision than the source.
-pub fn check_fixed_bump(plan: &RestorePlan, skip_hash_check: bool) -> Result<(), RestoreRefusal> {
+pub async fn check_fixed_bump(
+    plan: &RestorePlan,
+    skip_hash_check: bool,
+    settings: &Settings,
+) -> Result<(), RestoreRefusal> {
     for member in &plan.members {
         let Some(data_dir) = &member.data_dir else { continue };
         let Some((receipt, reached)) = read_receipt(data_dir.as_ref()) else { continue };
-        if reached <= plan.revision {
+        if reached <= plan.revision || !has_run(data_dir.as_ref(), reached, settings).await {
             continue;
         }
 
@@ -47,6 +58,28 @@ pub fn check_fixed_bump(plan: &RestorePlan, skip_hash_check: bool) -> Result<(),
         return Err(RestoreRefusal::RevisionReached { revision, receipt, reached, command });
     }
     Ok(())
+}
+
+/// Returns `true` if etcd is known to have run on a restore into `data_dir` at revision `start`.
+async fn has_run(data_dir: &Path, start: Revision, settings: &Settings) -> bool {
+    if is_data_dir_of_this_host(data_dir) {
+        return true;
+    }
+
+    // Data is usually moved aside under a name that begins with the old one.
+    if let Some((parent, name)) = data_dir.parent().zip(data_dir.file_name()) {
+        for entry in parent.read_dir().into_iter().flatten().flatten() {
+            if entry.file_name().as_encoded_bytes().starts_with(name.as_encoded_bytes())
+                && old_member(&entry.path(), None).is_some_and(|old| old.revision > start)
+            {
+                return true;
+            }
+        }
+    }
+
+    let list = async { settings.open().await.ok()?.list(&settings.config.cluster).await.ok() };
+    let Ok(Some(listing)) = response_timeout(REPOSITORY_TIMEOUT, list).await else { return false };
+    listing.ids.iter().any(|id| id.revision() >= start)
 }
 
 /// Returns a warning if an explicit `bump` does not raise the `source` revision above `reached`,

@@ -19,28 +19,39 @@ use crate::lookup::files::{
     ClusterFiles, DataOrder, Fetcher, FileFetchBudget, FileRepository, MAX_COMPARISON_TOTAL_BYTES,
     MAX_FILES, MAX_RECENT_FILES,
 };
-use crate::lookup::{BuildOptions, Query, Resolver, Source, Stored, base_snapshot_warnings};
+use crate::lookup::{
+    BuildOptions, Choice, Query, Resolver, Source, Stored, base_snapshot_warnings,
+};
 use crate::setup::settings::Settings;
 
-/// A snapshot or a point in time to restore from a repository.
+/// Data in a repository that has been chosen already.
 #[derive(Clone, Copy)]
-pub enum Restorable<'a> {
-    /// The snapshot with this name. A point in time resolves to the last snapshot at or before it.
-    Snapshot(&'a SnapshotName),
-    /// Like `Snapshot`, but a point in time is rebuilt from the change archive if there is one.
-    /// Corrupt objects are skipped if the point can be reached without them.
-    Name(&'a SnapshotName, BuildOptions<'a>),
-    /// A point in time that has already been located. It is rebuilt from exactly the objects found.
+pub(crate) enum Restorable<'a> {
+    /// The snapshot with this ID.
+    Snapshot(SnapshotId),
+    /// The revision of a point in time, from whichever intact objects lead to it now.
+    Revision(&'a FoundPoint, BuildOptions<'a>),
+    /// A point in time, from exactly the objects that were found.
     Point(&'a FoundPoint, BuildOptions<'a>),
 }
 
-/// Opens a resolved source. For a point in time, also returns the rebuilt database, which must be
+/// Opens the chosen data. For a point in time, also returns the rebuilt database, which must be
 /// kept until the restore has finished. If `skip_hash_check` is set, the checksum at the end of a
 /// file is ignored.
 ///
 /// # Errors
-/// Fails if the source is corrupt or cannot be decrypted, or if etcd is running on it.
+/// Fails if the name is in doubt, if the source is corrupt or cannot be decrypted, or if etcd is
+/// running on it.
 pub async fn open_source(
+    resolver: &Resolver<'_>,
+    choice: Choice<BuiltPoint>,
+    skip_hash_check: bool,
+) -> Result<(OpenedSource, Option<BuiltPoint>), Error> {
+    open_unconfirmed(resolver, choice.confirm()?, skip_hash_check).await
+}
+
+/// Like [`open_source`], for a sandbox, or for data that is confirmed after a replay.
+pub(crate) async fn open_unconfirmed(
     resolver: &Resolver<'_>,
     source: Source<BuiltPoint>,
     skip_hash_check: bool,
@@ -64,17 +75,18 @@ pub async fn open_source(
 ///
 /// # Errors
 /// Fails if the source is missing or corrupt, or if the finder's keys cannot decrypt it.
-pub async fn open(
+pub(crate) async fn open(
     finder: &Finder<'_>,
     source: Restorable<'_>,
 ) -> Result<(OpenedSource, Option<BuiltPoint>), Error> {
     let mut notices = Vec::new();
     let stored = match source {
-        Restorable::Snapshot(name) => {
-            Stored::Snapshot(Query::find_snapshot(name, finder, &mut notices).await?)
+        Restorable::Snapshot(id) => {
+            Stored::Snapshot(Query::find_snapshot(id, finder, &mut notices).await?)
         }
-        Restorable::Name(name, options) => {
-            Query::new(name, false).build(finder, options, &mut notices).await?
+        Restorable::Revision(point, options) => {
+            let name = SnapshotName::in_timeline(point.revision, point.timeline);
+            Query::new(&name, false).build(finder, options, &mut notices).await?
         }
         Restorable::Point(point, BuildOptions { history, file, progress, .. }) => {
             let written = finder.write(point, history, file()?, Arc::clone(progress)).await?;

@@ -1,7 +1,7 @@
 //! The other restorable data that a moving name, such as `now`, could have meant.
 
 use etcdr_repository::Loss;
-use etcdr_schemas::Revision;
+use etcdr_schemas::{Message, Revision};
 
 /// A recovery point, under a name that always means the same data.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,8 +32,13 @@ pub struct Alternative {
 /// The relation of an [`Alternative`] to the chosen data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AlternativeKind {
-    /// It is the other side of the break that this text describes, and the alarm is active.
-    Lost(String),
+    /// It is the other side of a break whose alarm is active.
+    Lost {
+        /// The description of the break.
+        cause: String,
+        /// The way to end the alarm, if it may never expire.
+        acceptance: Option<Message>,
+    },
     /// It continues the chosen data.
     Newer,
     /// It continues the chosen data, but must first be uploaded from this host's spool.
@@ -42,11 +47,38 @@ pub enum AlternativeKind {
     Disputed,
 }
 
+impl AlternativeKind {
+    /// Returns the reason to offer such data.
+    #[must_use]
+    pub fn cause(&self) -> &str {
+        match self {
+            Self::Lost { cause, .. } => cause,
+            Self::Newer => "the backups have newer data",
+            Self::Spooled => "this host has changes that were not uploaded",
+            Self::Disputed => "the dates and the revisions disagree about which backup is newer",
+        }
+    }
+
+    /// Returns the words for such data in a list of choices.
+    #[must_use]
+    pub const fn label(&self) -> &'static str {
+        match self {
+            Self::Lost { .. } => "the data that the cluster has lost",
+            Self::Newer => "the newer data",
+            Self::Spooled => "the changes on this host",
+            Self::Disputed => "the other backup",
+        }
+    }
+}
+
 impl From<&Loss> for Alternative {
     fn from(loss: &Loss) -> Self {
         Self {
             point: PinnedPoint::new(&loss.pinned_name(), loss.revision()),
-            kind: AlternativeKind::Lost(loss.origin.to_string()),
+            kind: AlternativeKind::Lost {
+                cause: loss.origin.to_string(),
+                acceptance: loss.acceptance_advice(),
+            },
         }
     }
 }

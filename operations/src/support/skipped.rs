@@ -21,8 +21,10 @@ const DISK_ADVICE: &str = "Check the disk, its mount and the file's permissions.
 pub(crate) enum SkipReason {
     /// The data was read and proved corrupt, so no repair of the host would bring it back.
     Corrupt,
-    /// The data could not be read, decrypted, trusted or reached from the chosen data.
+    /// The data could not be read, decrypted or reached from the chosen data.
     Unreadable,
+    /// The configured public key does not verify the data.
+    Untrusted,
     /// The data is only in this host's spool.
     Spooled,
     /// This user may not read the spool, which is usually empty. Only a recovery must be sure.
@@ -77,7 +79,8 @@ impl SkippedData {
     }
 
     pub(crate) fn untrusted(name: impl Display) -> Self {
-        Self::unreadable(name, "it has no valid signature from a trusted key", TRUST_ADVICE)
+        let error = "it has no valid signature from a trusted key";
+        Self { reason: SkipReason::Untrusted, ..Self::unreadable(name, error, TRUST_ADVICE) }
     }
 
     pub(crate) fn corrupt(name: impl Display, error: impl Display) -> Self {
@@ -98,9 +101,20 @@ impl SkippedData {
         self.reaches.is_none() || self.reaches > revision
     }
 
+    /// Returns `true` if only the lack of a trusted signature made the data unusable.
+    pub(crate) const fn is_untrusted(&self) -> bool {
+        matches!(self.reason, SkipReason::Untrusted)
+    }
+
     /// Returns `true` if the data may be intact, so that a repair would bring it back.
     pub(crate) const fn is_unreadable(&self) -> bool {
-        matches!(self.reason, SkipReason::Unreadable | SkipReason::Spooled | SkipReason::Forbidden)
+        matches!(
+            self.reason,
+            SkipReason::Unreadable
+                | SkipReason::Untrusted
+                | SkipReason::Spooled
+                | SkipReason::Forbidden
+        )
     }
 
     /// Returns `true` if the data affects the exit code only of a recovery.

@@ -8,7 +8,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{Break, BreakKind, Check, Evidence, Relation, State, relate};
 use etcdr_schemas::report::BreakReport;
 use etcdr_schemas::stream::TimelineAnswer;
-use etcdr_schemas::{ClusterId, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, Message, Revision, SnapshotId, Subcommand, message};
 
 use super::predecessors::is_replaced_by;
 use super::{ArchivedChange, Lineages, MAX_SEARCHED_LINEAGES, Member, Run, is_bumped};
@@ -16,6 +16,9 @@ use crate::newest::WINDOW;
 
 /// The time for which a loss is still reported although the cluster has passed the lost revision.
 pub const LOSS_WARNING_PERIOD: TimeDelta = TimeDelta::days(1);
+
+/// The number of empty starts through which a reader follows a lineage back to the lost data.
+pub const MAX_EMPTY_STARTS_IN_A_ROW: usize = 16;
 
 /// If etcd gets its disk back within this time, what it wrote without it was only a start-up.
 const MAX_EMPTY_START: TimeDelta = TimeDelta::hours(1);
@@ -36,13 +39,35 @@ pub struct Loss {
     pub is_behind: bool,
     /// Whether the alarm is active. It clears when the cluster is restored, after [`WINDOW`]
     /// snapshots, or when both [`LOSS_WARNING_PERIOD`] and the lost revision have been passed. It
-    /// stays for as long as a cluster that started empty has had no write.
+    /// stays until a cluster that started empty has had half as many keys without a lease as it
+    /// lost. An operator can end it at any time.
     pub is_active: bool,
     /// Whether the cluster is proved to lack data of the other side. Otherwise, only the break is.
     pub is_proved: bool,
 }
 
 impl Lineages {
+    /// Ends the alarms of the losses whose last snapshots are `accepted`.
+    #[must_use]
+    pub fn with_accepted_losses(self, accepted: Vec<SnapshotId>) -> Self {
+        Self { accepted_losses: accepted, ..self }
+    }
+
+    /// Returns `true` if there is a break for which [`Self::with_accepted_losses`] can matter.
+    #[must_use]
+    pub fn has_loss(&self) -> bool {
+        self.runs.iter().filter_map(|run| run.origin).any(|origin| origin.kind.is_loss())
+    }
+
+    /// Returns `true` if an operator has accepted the loss of `ended` as it is now. A re-encrypted
+    /// copy of a snapshot has another ID, but the same time and revision.
+    fn is_accepted(&self, ended: &Run) -> bool {
+        let point = |id: &SnapshotId| (id.time(), id.revision());
+        let ends = [Some(ended.tip().candidate.id), ended.last_healthy];
+        let ends: Vec<_> = ends.iter().flatten().map(point).collect();
+        self.accepted_losses.iter().any(|accepted| ends.contains(&point(accepted)))
+    }
+
     /// Returns the first of [`Self::losses_before`].
     #[must_use]
     pub fn loss_before(&self, id: &SnapshotId, now: DateTime<Utc>) -> Option<Loss> {
@@ -85,13 +110,14 @@ impl Lineages {
             let between = later.split_last().map(|(_, between)| count_snapshots(between));
             let is_recent = between.is_some_and(|it| it.saturating_add(own_count) <= WINDOW as u64);
             let last = ended.last_healthy?;
+            let is_accepted = self.is_accepted(ended);
             Some(Loss {
                 origin,
                 last,
                 last_change: ended.last_change(),
                 cluster_id: ended.tip().candidate.cluster_id,
-                is_behind: is_recent && id.revision() < last.revision(),
-                is_active,
+                is_behind: is_recent && id.revision() < last.revision() && !is_accepted,
+                is_active: is_active && !is_accepted,
                 is_proved,
             })
         };
@@ -207,8 +233,7 @@ impl Lineages {
         let Some(later) = later.filter(|later| !later.is_empty() && next.follows(ended)) else {
             return false;
         };
-        // Nobody has accepted the loss by using a cluster that has had no write.
-        if later.iter().all(|run| run.reached() <= Revision::FIRST) {
+        if is_still_empty(ended, &later) {
             return true;
         }
 
@@ -333,6 +358,29 @@ impl Member {
     }
 }
 
+/// Returns `true` if the `later` lineages have not taken the place of the data of `ended`. A health
+/// check or an API server also writes to a cluster that has started empty.
+fn is_still_empty(ended: &Run, later: &[&Run]) -> bool {
+    if later.iter().all(|run| run.reached() <= Revision::FIRST) {
+        return true;
+    }
+
+    let mut has_started_empty = false;
+    let mut most_keys = None;
+    for run in later {
+        has_started_empty |= run.origin.is_some_and(|origin| origin.kind == BreakKind::Reset);
+        for record in run.members.iter().filter_map(|member| member.state.record()) {
+            most_keys = most_keys.max(record.most_unleased_keys);
+        }
+    }
+
+    let lost_keys = ended.last_member().and_then(|last| last.state.fingerprint.unleased_keys);
+    match (most_keys, lost_keys) {
+        (Some(most), Some(lost)) => has_started_empty && most.saturating_mul(2) < lost,
+        _ => false,
+    }
+}
+
 fn count_snapshots(runs: &[&Run]) -> u64 {
     runs.iter().map(|run| run.snapshot_count).fold(0, u64::saturating_add)
 }
@@ -341,7 +389,11 @@ impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut report = BreakReport::new(self.origin, self.last, Some(self.last));
         report.last_change = self.last_change.map(|change| change.pinned_name());
-        write!(f, "{}; {}", self.origin, report.other_side())
+        write!(f, "{}; {}", self.origin, report.other_side())?;
+        match self.acceptance_advice() {
+            Some(advice) => write!(f, ". {advice}"),
+            None => Ok(()),
+        }
     }
 }
 
@@ -350,6 +402,16 @@ impl Loss {
     #[must_use]
     pub const fn is_reported(&self) -> bool {
         self.is_active || self.is_behind
+    }
+
+    /// Returns the way to end an alarm that may never expire.
+    #[must_use]
+    pub fn acceptance_advice(&self) -> Option<Message> {
+        if !self.is_active || self.origin.kind != BreakKind::Reset {
+            return None;
+        }
+        let command = Subcommand::RepositoryAccept.args(["--loss"]).value(self.last);
+        Some(message!["If the cluster was rebuilt on purpose, run ", command])
     }
 
     /// Returns the pinned name of the last recovery point before the loss.

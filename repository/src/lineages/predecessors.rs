@@ -106,6 +106,8 @@ impl Predecessors {
                     record.id = previous.id;
                     record.number = previous.number.saturating_add(1);
                     record.origin = previous.origin;
+                    record.most_unleased_keys =
+                        record.most_unleased_keys.max(previous.most_unleased_keys);
                 }
                 // The first save of this lineage may not have seen the snapshots before it.
                 let is_missed = |(other, check): &&(&State, Check)| {

@@ -63,6 +63,20 @@ impl Snapshots {
         self.save_seeing(self.candidates.len(), counters);
     }
 
+    /// Adds a snapshot that has the given number of keys without a lease.
+    fn save_with_keys(&mut self, counters: Counters, keys: u64) {
+        let earlier = self.candidates.iter().rev();
+        let earlier = earlier.map(|candidate| self.states.get(&candidate.id).unwrap().clone());
+        let predecessors = Predecessors::from_states(earlier, Some(ClusterId(counters.1)));
+        let fingerprint = Fingerprint { unleased_keys: Some(keys), ..Fingerprint::default() };
+        self.add(counters, |state| {
+            let (id, _) = state.snapshot.as_ref()?;
+            Some(predecessors.assign(*id, &state.clone().current(), fingerprint.clone()))
+        });
+        let id = self.candidates.last().unwrap().id;
+        self.states.snapshots.get_mut(&id).unwrap().0.fingerprint = fingerprint;
+    }
+
     fn lineages(&self) -> Lineages {
         Lineages::new(&self.candidates, &self.states)
     }
@@ -409,5 +423,45 @@ fn snapshot_before_another_secret_is_kept() {
 
         let expected: Vec<_> = expected.iter().map(|it| snapshots.candidates[*it].id).collect();
         assert_eq!(snapshots.lineages().uncompared_snapshots(), expected, "{used:?}");
+    }
+}
+
+#[test]
+fn alarm_over_an_empty_start_waits_for_half_of_the_keys() {
+    // The keys of the second and of the 40th snapshot after 100 were lost, and whether it stays.
+    for (early, late, stays) in [(1, 1, true), (49, 49, true), (1, 50, false), (50, 1, false)] {
+        let mut snapshots = Snapshots::default();
+        snapshots.save_with_keys((0, 1, 100, 200), 100);
+        for number in 1..=40 {
+            let keys = match number {
+                2 => early,
+                40 => late,
+                _ => 1,
+            };
+            let revision = number * 10;
+            snapshots
+                .save_with_keys((number * 60, 1, revision, revision.cast_unsigned() + 4), keys);
+        }
+        // A reader may have only the newest manifests, and the last one before the break.
+        snapshots.candidates.drain(1..8);
+        assert_eq!(snapshots.alarm(7 * 24 * 60).is_some(), stays, "{early} and {late}");
+    }
+}
+
+#[test]
+fn acceptance_ends_the_alarm_of_its_own_loss_only() {
+    let mut snapshots = Snapshots::default();
+    for (counters, keys) in [((0, 1, 90, 190), 90), ((30, 1, 100, 200), 100), ((60, 1, 2, 5), 1)] {
+        snapshots.save_with_keys(counters, keys);
+    }
+    let ids: Vec<_> = snapshots.candidates.iter().map(|candidate| candidate.id).collect();
+    let copy_of_last = SnapshotId::new(ids[1].time(), ids[1].revision(), 7);
+
+    for (accepted, stays) in
+        [(ids[0], true), (ids[1], false), (copy_of_last, false), (ids[2], true)]
+    {
+        let lineages = snapshots.lineages().with_accepted_losses(vec![accepted]);
+        let loss = lineages.loss_before(&ids[2], minute(61)).unwrap();
+        assert_eq!(loss.is_reported(), stays, "{accepted}");
     }
 }

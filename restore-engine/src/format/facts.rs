@@ -50,11 +50,38 @@ pub struct ImageFacts {
 pub struct Membership {
     /// The member IDs in ascending order.
     pub members: Vec<MemberId>,
+    /// The names and URLs of the members, as far as they can be read.
+    pub records: Vec<FormerMember>,
     /// Whether a member was ever removed.
     pub removed: bool,
 }
 
 impl Membership {
+    /// Reads a leaf of the `members` bucket. The result is empty if any key is not a member ID.
+    pub(crate) fn from_leaf(node: Node<'_>) -> Self {
+        let mut membership = Self::default();
+        for row in node.rows() {
+            let Ok(row) = row else { return Self::default() };
+            let Some(id) = parse_member_id(row.key) else { return Self::default() };
+            membership.members.push(id);
+            membership.records.extend(serde_json::from_slice(row.value).ok());
+        }
+        membership.members.sort_unstable();
+        membership
+    }
+
+    /// Returns about the number of bytes that the lists occupy.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let mut bytes = size_of_val(&*self.members) + size_of_val(&*self.records);
+        for member in &self.records {
+            bytes += member.name.len();
+            for url in member.peer_urls.iter().chain(&member.client_urls) {
+                bytes += size_of::<String>() + url.len();
+            }
+        }
+        bytes
+    }
+
     /// Computes the ID that etcd gave the cluster, assuming that these are its original members.
     ///
     /// etcd records the cluster ID only in the WAL. Returns `None` if there are no members or a
@@ -148,12 +175,12 @@ fn read_membership<R: ReadAt>(db: &Db<R>, all_buckets: &[Bucket]) -> Membership 
     let members = match find_bucket(buckets::MEMBERS).and_then(read_members_bucket_root) {
         Some(MembersBucketRoot::Inline(members)) => members,
         Some(MembersBucketRoot::Page(root)) => {
-            let mut members = Vec::new();
+            let mut members = Membership::default();
             let bucket = find_bucket(buckets::MEMBERS);
             // A single leaf is large enough for the members of any cluster.
             let mut visit_leaf = |id, node: &Node<'_>| {
                 if id == root {
-                    members = read_member_ids(*node);
+                    members = Membership::from_leaf(*node);
                 }
                 Ok(ControlFlow::Break(()))
             };
@@ -162,9 +189,10 @@ fn read_membership<R: ReadAt>(db: &Db<R>, all_buckets: &[Bucket]) -> Membership 
             }
             members
         }
-        None => Vec::new(),
+        None => Membership::default(),
     };
-    Membership { members, removed: find_bucket(buckets::MEMBERS_REMOVED).is_some_and(has_records) }
+    let removed = find_bucket(buckets::MEMBERS_REMOVED).is_some_and(has_records);
+    Membership { removed, ..members }
 }
 
 /// Returns the error for a database without a `key` bucket.
@@ -202,11 +230,11 @@ pub(crate) enum MetaBucketRoot {
     Inline(MetaBucketValues),
 }
 
-/// The root page ID of the `members` bucket or, if the bucket is inline, its member IDs.
+/// The root page ID of the `members` bucket or, if the bucket is inline, its members.
 #[derive(Debug, Clone)]
 pub(crate) enum MembersBucketRoot {
     Page(u64),
-    Inline(Vec<MemberId>),
+    Inline(Membership),
 }
 
 /// The buckets whose roots [`BucketRoots`] collects.
@@ -243,7 +271,8 @@ fn read_members_bucket_root(bucket: &Bucket) -> Option<MembersBucketRoot> {
     match &bucket.root {
         Root::Page(id) => Some(MembersBucketRoot::Page(*id)),
         Root::Inline { image, .. } => {
-            Some(MembersBucketRoot::Inline(read_member_ids(parse_inline_bucket_page(image).ok()?)))
+            let leaf = parse_inline_bucket_page(image).ok()?;
+            Some(MembersBucketRoot::Inline(Membership::from_leaf(leaf)))
         }
     }
 }
@@ -256,15 +285,6 @@ fn has_records(bucket: &Bucket) -> bool {
             parse_inline_bucket_page(image).is_ok_and(|node| node.count() > 0)
         }
     }
-}
-
-/// Returns the member IDs in a leaf in ascending order, or an empty list if any key is not a member
-/// ID.
-pub(crate) fn read_member_ids(node: Node<'_>) -> Vec<MemberId> {
-    let ids = node.rows().map(|row| parse_member_id(row.ok()?.key));
-    let mut ids: Vec<_> = ids.collect::<Option<_>>().unwrap_or_default();
-    ids.sort_unstable();
-    ids
 }
 
 /// Parses a key of the `members` bucket as a member ID.

@@ -328,12 +328,12 @@ impl PageSummaryCollector {
             Some(MembersBucketRoot::Inline(members)) => members,
             Some(MembersBucketRoot::Page(id)) => match self.metadata_leaves.get(id) {
                 Some(MetadataLeaf::Members(members)) => members.clone(),
-                _ => Vec::new(),
+                _ => Membership::default(),
             },
-            None => Vec::new(),
+            None => Membership::default(),
         };
 
-        let membership = Membership { members, removed: roots.has_removed_members };
+        let membership = Membership { removed: roots.has_removed_members, ..members };
         Ok(ImageFacts::new(meta.page_size, db_size, last_row, markers, membership))
     }
 

@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::RecordRange;
 
+use super::intake::DatabaseLayout;
 use super::leaves::{KeyBucketLeafScanner, WholePages};
 use crate::format::bolt::page::Node;
 use crate::format::bolt::parse_inline_bucket_page;
@@ -15,7 +16,7 @@ use crate::format::facts::{ImageFacts, KeyBucketRoot};
 use crate::lineage::{LeafFinding, Measured, RangeSums, RecordSum};
 
 /// The maximum memory for the pages' sums and links. An 8 GiB database of small values needs about
-/// 45 MiB. Beyond the limit, the snapshot is saved without a fingerprint.
+/// 49 MiB. Beyond the limit, the snapshot is saved without a fingerprint.
 const MAX_COLLECTED_BYTES: usize = 64 << 20;
 
 /// The estimated memory for a branch or a landmark, apart from a branch's children.
@@ -50,9 +51,10 @@ struct CollectedPages {
 }
 
 impl RecordCollector {
-    pub(super) fn new(page_size: usize, expected: Revision, wanted: &[RecordRange]) -> Self {
+    pub(super) fn new(layout: &DatabaseLayout, expected: Revision, wanted: &[RecordRange]) -> Self {
+        let page_size = layout.meta.page_size as usize;
         let pages = CollectedPages {
-            sums: RangeSums::new(expected, wanted),
+            sums: RangeSums::new(expected, wanted, layout.db_size / page_size as u64),
             leaves: Vec::new(),
             landmarks: Vec::new(),
             branches: HashMap::new(),
@@ -79,7 +81,7 @@ impl RecordCollector {
         let mut pages = self.pages?;
         match root {
             KeyBucketRoot::Inline { image, .. } => {
-                for finding in pages.sums.examine_leaf(&parse_inline_bucket_page(image).ok()?) {
+                for finding in pages.sums.examine_leaf(0, &parse_inline_bucket_page(image).ok()?) {
                     pages.sums.add(finding);
                 }
             }
@@ -101,7 +103,7 @@ impl CollectedPages {
             return;
         }
 
-        for finding in self.sums.examine_leaf(node) {
+        for finding in self.sums.examine_leaf(id, node) {
             if let LeafFinding::Records { slot, sum: RecordSum { records, sum } } = finding {
                 // A leaf has at most `u16::MAX` records.
                 let records = u16::try_from(records).unwrap_or(u16::MAX);

@@ -152,9 +152,10 @@ pub(super) struct ImageFactsSink {
 impl DatabaseSink for ImageFactsSink {
     fn begin(&mut self, shape: &DatabaseLayout) -> Result<()> {
         self.pages = Some((*shape, Box::new(PageSummaryCollector::new(&shape.meta))));
-        self.records = self.request.take().map(|(expected, wanted)| {
-            Box::new(RecordCollector::new(shape.meta.page_size as usize, expected, &wanted))
-        });
+        self.records = self
+            .request
+            .take()
+            .map(|(expected, wanted)| Box::new(RecordCollector::new(shape, expected, &wanted)));
         self.contents = self.untested_server.map(|_| Box::new(ContentsCollector::new(&shape.meta)));
         Ok(())
     }

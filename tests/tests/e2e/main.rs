@@ -39,6 +39,7 @@ mod recover;
 mod repository;
 mod resolver;
 mod restore;
+mod rules;
 mod salvage;
 mod snapshot_get;
 mod snapshot_save;

@@ -8,7 +8,7 @@ use etcdr_schemas::report::{
     ArchiveAudit, AuditOutcome, AuditReader, AuditReport, AuditResult, AuditSet, AuditState,
     AuditVerdict, Finding, Severity,
 };
-use etcdr_schemas::units::format_bytes;
+use etcdr_schemas::units::{format_bytes, format_point_time};
 
 use crate::short_ids::ShortSnapshotIds;
 use crate::{output, text_wrap};
@@ -220,7 +220,7 @@ fn describe_archive(archive: &ArchiveAudit) -> String {
         parts.push(format!("`now` or the last point before a loss needs {pending_needed} of them"));
     }
     if let Some(damage) = archive.damaged_changes {
-        let time = damage.restorable_until.format("%Y-%m-%d %H:%M:%S UTC");
+        let time = format_point_time(damage.restorable_until) + " UTC";
         parts.push(format!("changes after {time} cannot be restored"));
     }
     parts.join("; ")

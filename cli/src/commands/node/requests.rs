@@ -21,6 +21,7 @@ use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{NodeStatus, NodeStatusReport};
 use etcdr_schemas::{ExitCode, Message, NodePhase, NoticeKind, Subcommand, message};
 
+use crate::commands::choice::with_choices;
 use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
@@ -340,7 +341,7 @@ async fn propose_cluster_recovery(
         now: context::now(),
     };
 
-    let proposal = proposing.propose().await?;
+    let proposal = proposing.propose().await.map_err(|error| with_choices(error, "restore"))?;
     print_recovery_proposal(&proposal)?;
     let code = exit_code::with_warnings(ExitCode::Done, proposal.omission().is_some());
 

@@ -3,6 +3,7 @@
 use etcdr_operations::recover::{Briefing, BriefingSection};
 use etcdr_schemas::escape::escape;
 use etcdr_schemas::report::RecoverReport;
+use etcdr_schemas::units::format_point_time;
 
 use crate::commands::comparison;
 use crate::commands::progress_text::{format_list_item, render_instructions, render_numbered};
@@ -45,7 +46,7 @@ fn render_sources_and_plan(report: &RecoverReport, briefing: &Briefing) -> Vec<S
             Some(revision) => format!("revision {revision}, "),
             None => String::new(),
         };
-        let time = point.at.format("%F %T UTC");
+        let time = format_point_time(point.at) + " UTC";
         lines.push(format_list_item(&format!(
             "--to {}: {revision}{time}, {}",
             point.name, point.what

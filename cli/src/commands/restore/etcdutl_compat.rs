@@ -26,13 +26,16 @@ use crate::resolve::PointFlags;
 /// members with etcdr, because a member restored with etcdutl does not belong to the same cluster.
 ///
 /// Unlike etcdutl, it bumps the revision of Kubernetes data by 1,000,000,000 and marks the earlier
-/// revisions as compacted, because resumed watches would otherwise miss writes. If the receipt of
-/// an earlier restore into the directory has a higher revision than the file, that bump may be too
-/// small. The command then exits with code 21, and prints the `etcdr restore` command to use.
+/// revisions as compacted, because resumed watches would otherwise miss writes. If etcd has run on
+/// an earlier restore into the directory, at a higher revision than the file's, that bump may be
+/// too small. The command then exits with code 21, and prints the `etcdr restore` command to use.
+///
+/// It also exits with code 21 if the restored member would take the place of a member of a cluster
+/// that is still serving. You can restore the members of a new cluster into new directories while
+/// all of the old members are running.
 ///
 /// `etcdr restore --file FILE` performs the same restore, but it bumps the revision of any data,
-/// generates a new cluster token, checks that the old cluster is stopped, and can restore all
-/// members at once.
+/// generates a new cluster token, and can restore all members at once.
 ///
 /// If you run `snapshot restore FILE` a second time, it detects that the restore is already
 /// complete and exits successfully.
@@ -81,6 +84,10 @@ pub(in crate::commands) struct Args {
     /// Mark all revisions before the bumped one as compacted
     #[arg(long)]
     mark_compacted: bool,
+
+    /// Restore even if the old cluster is still serving
+    #[arg(long)]
+    force: bool,
 }
 
 impl Args {
@@ -145,7 +152,7 @@ impl From<Args> for RestoreArgs {
             target_version: None,
             dry_run: false,
             replace: false,
-            force: false,
+            force: args.force,
             owner: None,
             fallback: false,
             point: PointFlags::default(),

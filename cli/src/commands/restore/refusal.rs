@@ -20,7 +20,8 @@ pub(super) async fn check(
     let plan = planned.report();
     let mut notices = Vec::new();
     if args.has_fixed_bump && plan.bump.is_some() {
-        restore::check_fixed_bump(plan, args.skip_hash_check).map_err(Error::Restore)?;
+        let checked = restore::check_fixed_bump(plan, args.skip_hash_check, &global.settings);
+        Box::pin(checked).await.map_err(Error::Restore)?;
     }
     if args.force {
         return Ok(notices);
@@ -34,13 +35,12 @@ pub(super) async fn check(
             "{refusal}. If etcd uses that directory, it keeps serving its old data."
         )));
     }
-    // Scripts for etcdutl restore every member into a new directory before they stop etcd.
-    if args.like_etcdutl {
-        return Ok(notices);
-    }
 
+    // Scripts for etcdutl restore every member into a new directory before they stop etcd.
+    let is_staged = args.like_etcdutl && plan.members.len() > 1;
     let new_file = &scratch::create_file_in_temp_dir;
-    let checked = old_cluster::check_stopped(planned, &global.settings, new_file, context::now());
+    let checked =
+        old_cluster::check_stopped(planned, is_staged, &global.settings, new_file, context::now());
     match Box::pin(checked).await {
         Ok(note) => notices.extend(note),
         Err(refusal) if args.dry_run => notices.push(

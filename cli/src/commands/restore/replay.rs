@@ -58,11 +58,6 @@ pub(super) struct ReplayFlags {
 }
 
 impl ReplayFlags {
-    /// Returns `true` if a WAL is replayed on a source that has none of its own.
-    pub(super) const fn names_wal(&self) -> bool {
-        self.replay.is_some()
-    }
-
     /// The flag values that correspond to `--no-replay`.
     pub(super) const NO_REPLAY: Self =
         Self { replay: None, no_replay: true, allow_data_loss: false };

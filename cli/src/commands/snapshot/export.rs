@@ -1,14 +1,12 @@
 //! `etcdr snapshot export`: writes a snapshot to a file or to stdout.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcdr_operations::archive::BuiltPoint;
-use etcdr_operations::export::{self, Destination, Exported};
-use etcdr_operations::lookup::{Reference, Source, StoredSnapshot};
+use etcdr_operations::export::{self, Destination, Exported, ExportedFiles};
+use etcdr_operations::lookup::{Locate, Reference};
 use etcdr_operations::platform::host_file;
-use etcdr_operations::restore::{Choice, export_with_bumped_revision};
+use etcdr_operations::restore::export_with_bumped_revision;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
@@ -16,13 +14,12 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::ExportReport;
 
-use crate::commands::choice::confirm_choice;
-use crate::context::{self, run_blocking};
+use crate::commands::choice::use_choice;
 use crate::exit::CliError;
-use crate::failure::{Failure, Result};
+use crate::failure::Result;
 use crate::options::Global;
 use crate::resolve::{PointFlags, RecoveryPointLookup};
-use crate::{output, replicas, resolve, scratch};
+use crate::{context, output, scratch};
 
 /// Export a backup as a plain etcd snapshot file
 ///
@@ -31,7 +28,8 @@ use crate::{output, replicas, resolve, scratch};
 /// of the cluster's secrets, without etcdr's encryption.
 ///
 /// Like a restore, the export exits with code 21 if a name such as `now` could mean other data,
-/// for example after a loss, and prints a command for each choice.
+/// for example after a loss, and prints a command for each choice. For `latest`, archived changes
+/// count as newer data, unless you pass `--snapshot-only` or `--files`.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
   etcdr snapshot export now backup.db
@@ -63,17 +61,7 @@ impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         match (&self.file, &self.files) {
             (Some(path), _) => self.export_snapshot(global, path, stop).await,
-            (None, Some(directory)) => {
-                let lookup = RecoveryPointLookup::new(global, PointFlags::SNAPSHOT_ONLY);
-                let selected = lookup.select_repository(&self.name).await?;
-                match Self::export_host_files(&selected.global, &selected.value, directory).await {
-                    Ok(ExitCode::Done) => Ok(selected.exit_code()),
-                    Ok(code) => Ok(code),
-                    Err(error) => {
-                        Err(replicas::with_replica_hint(&selected.global, &self.name, error).await)
-                    }
-                }
-            }
+            (None, Some(directory)) => self.export_host_files(global, directory).await,
             (None, None) => Err(CliError::usage(
                 "no output file specified",
                 "Pass the path of an output file, or use --files DIR to export the host files.",
@@ -82,17 +70,17 @@ impl Args {
         }
     }
 
-    /// Extracts the host files of snapshot `name` into the new `directory`.
-    async fn export_host_files(
-        global: &Global,
-        name: &SnapshotName,
-        directory: &Path,
-    ) -> Result<ExitCode> {
-        let repository = global.open_repository().await?;
-        let (id, code) = resolve::find_snapshot_in(global, &repository, name).await?;
-        let manifest = repository.manifest(&global.cluster, &id).await?.manifest;
+    /// Extracts the host files of the snapshot into the new `directory`.
+    async fn export_host_files(&self, global: &Global, directory: &Path) -> Result<ExitCode> {
+        let lookup = RecoveryPointLookup::new(global, PointFlags::SNAPSHOT_ONLY);
+        let reference = Reference::Name(self.name.clone());
+        lookup.require_repository(&reference)?;
+        let chosen = lookup.resolver.choose(&reference, Locate).await;
+        let (ExportedFiles { id, saved }, code) =
+            Box::pin(use_choice(global, (&self.name, "export"), chosen, export::host_files))
+                .await?;
 
-        let tarball = manifest.files.as_ref().ok_or_else(|| CliError {
+        let (tarball, files) = saved.ok_or_else(|| CliError {
             what: format!("snapshot {id} has no host files"),
             safe: "Nothing was written.".into(),
             next: "Set `files` in the configuration to include host files in future snapshots."
@@ -100,7 +88,6 @@ impl Args {
             code: ExitCode::NotCovered,
         })?;
 
-        let files = repository.host_archive(&manifest, &global.load_identities()?).await?.files;
         host_file::export(&files, directory).map_err(|error| CliError {
             what: format!("cannot write {}: {error}", directory.display()),
             safe: "No existing files were overwritten.".into(),
@@ -148,46 +135,22 @@ impl Args {
         };
         let lookup = RecoveryPointLookup::new(global, self.point);
         let reference = Reference::Name(self.name.clone());
-        let found = lookup.look_up_and_build(&reference, &create_file).await?;
-        let mut choice = Choice::new(self.name.clone());
-        choice.add_lookup(&found).await;
-        confirm_choice(&choice, None, "export")?;
+        lookup.require_repository(&reference)?;
+        let resolver = &lookup.resolver;
+        let chosen = resolver.choose(&reference, lookup.to_read(&create_file)).await;
 
-        let resolved = lookup.report_lookup(&reference, found).await?;
-        let code = resolved.exit_code();
-
-        let progress = &lookup.resolver.progress;
-        let (exported, revision) = match resolved.value {
-            source if self.bump_revision => {
-                let (resolver, clock) = (&lookup.resolver, Arc::new(context::now));
-                let bumped =
-                    export_with_bumped_revision(resolver, source, destination, clock, &stop);
-                Box::pin(bumped).await.map(|(exported, revision)| (exported, Some(revision)))?
+        let write = async |choice| {
+            if !self.bump_revision {
+                return export::recovery_point(choice, destination, &resolver.progress, &stop)
+                    .await;
             }
-            Source::Snapshot(open, StoredSnapshot { id, .. }) => {
-                let (repository, cluster) = (&open.repository, &global.cluster);
-                let keys = global.load_identities()?;
-                let export =
-                    export::snapshot(repository, cluster, id, &keys, destination, progress, &stop);
-                match export.await {
-                    Ok(exported) => (exported, None),
-                    Err(error) => {
-                        let (global, error) = (&resolved.global, error.into());
-                        return Err(replicas::with_replica_hint(global, &self.name, error).await);
-                    }
-                }
-            }
-            Source::PointInTime(_, built) => {
-                let revision = built.found.revision;
-                (finish_point_in_time(built, to_stdout).await?, Some(revision))
-            }
-            Source::External(file) => (export::external(*file, destination, &stop).await?, None),
-            Source::File(_) | Source::DataDirectory(_) => {
-                return Err(Failure::from_message(
-                    "only snapshots in a repository can be exported",
-                ));
-            }
+            let clock = Arc::new(context::now);
+            let bumped = export_with_bumped_revision(resolver, choice, destination, clock, &stop);
+            let (exported, revision) = Box::pin(bumped).await?;
+            Ok((exported, Some(revision)))
         };
+        let ((exported, revision), code) =
+            Box::pin(use_choice(global, (&self.name, "export"), chosen, write)).await?;
 
         // With the snapshot on stdout, the report would end up inside it.
         if !to_stdout {
@@ -198,22 +161,6 @@ impl Args {
         }
         Ok(code)
     }
-}
-
-/// Finalizes the database built for a point in time, and keeps the file or copies it to stdout.
-async fn finish_point_in_time(built: BuiltPoint, to_stdout: bool) -> Result<Exported> {
-    let BuiltPoint { found, mut written, .. } = built;
-    let sha256 = written.append_checksum().await?;
-    let exported = Exported { id: found.base, size: written.size, sha256 };
-
-    if to_stdout {
-        let path = written.path();
-        run_blocking(move || std::io::copy(&mut File::open(path)?, &mut output::stdout()))
-            .await??;
-    } else {
-        written.keep()?;
-    }
-    Ok(exported)
 }
 
 fn render_text(report: &ExportReport) -> String {

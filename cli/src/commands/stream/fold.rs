@@ -1,12 +1,14 @@
 //! `etcdr stream fold`: saves a point in time as a standalone snapshot.
 
 use etcdr_operations::archive::PointName;
+use etcdr_operations::export;
 use etcdr_operations::holds::hold_folded;
-use etcdr_operations::lookup::{Reference, Source};
+use etcdr_operations::lookup::Reference;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::{ExitCode, Subcommand, message};
 
+use crate::commands::choice::use_choice;
 use crate::commands::snapshot::{StoringFlags, import_snapshot_file, report_saved_snapshot};
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -54,14 +56,13 @@ impl Args {
 
         let repository = global.open_repository().await?;
         let lookup = RecoveryPointLookup::in_one_repository(global, PointFlags::default());
-        let resolved = lookup
-            .find_and_build_source(
-                &Reference::Name(name.clone()),
-                &scratch::create_file_in_temp_dir,
-            )
-            .await?;
-        let code = resolved.exit_code();
-        let Source::PointInTime(_, mut built) = resolved.value else {
+        let reference = Reference::Name(name.clone());
+        let options = lookup.to_read(&scratch::create_file_in_temp_dir);
+        let chosen = lookup.resolver.choose(&reference, options).await;
+        let (built, code) =
+            Box::pin(use_choice(global, (name, "fold"), chosen, export::temporary_snapshot))
+                .await?;
+        let Some(built) = built else {
             return Err(CliError {
                 what: format!("cluster {} has no archived changes", global.cluster),
                 safe: "Nothing was written.".into(),
@@ -71,7 +72,6 @@ impl Args {
             .into());
         };
 
-        built.written.append_checksum().await?;
         let label = built.found.label();
         let taken_at = built.found.taken_at();
         let path = built.written.path();

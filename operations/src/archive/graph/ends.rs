@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::lineages::evidence::break_since;
+use etcdr_repository::lineages::{ArchivedTimeline, MAX_EMPTY_STARTS_IN_A_ROW};
 use etcdr_repository::newest::WINDOW;
 use etcdr_repository::{Candidate, Lineages, Loss};
 use etcdr_schemas::SnapshotId;
@@ -71,7 +71,13 @@ pub(crate) fn losses_before(
     if breaks.is_empty() && !may_follow_loss(ids, manifest) {
         return Ok(Vec::new());
     }
-    Ok(load_lineages(cache, manifest, &breaks)?.losses_before(&manifest.id, cache.now))
+    let lineages = load_lineages(cache, manifest, &breaks)?;
+    let losses = lineages.losses_before(&manifest.id, cache.now);
+    if !losses.iter().any(Loss::is_reported) {
+        return Ok(losses);
+    }
+    let lineages = lineages.with_accepted_losses(cache.accepted_losses()?.to_vec());
+    Ok(lineages.losses_before(&manifest.id, cache.now))
 }
 
 /// Returns the most recent snapshots that are not later than `id`, given a listing that is sorted
@@ -111,16 +117,28 @@ fn load_lineages(
 
     // The newest snapshots show whether the alarm is still active.
     let mut needed: BTreeSet<_> =
-        up_to(ids, manifest.id).chain(ids.iter().take(WINDOW + 1)).collect();
+        up_to(ids, manifest.id).chain(ids.iter().take(WINDOW + 1)).copied().collect();
     let origin = manifest.lineage().and_then(|record| record.origin);
-    needed.extend(ids.iter().find(|id| origin.is_some_and(|origin| origin.previous == **id)));
+    needed.extend(origin.and_then(|origin| listing.find_copy_of(&origin.previous)));
     for base in breaks {
         needed.extend(up_to(ids, *base).take(2));
     }
     needed.remove(&manifest.id);
 
     let timelines = archived_timelines(cache);
-    let loaded = UncachedObjects::collect_all(needed.into_iter().map(|id| cache.manifest(id)))?;
+    let mut loaded = UncachedObjects::collect_all(needed.iter().map(|id| cache.manifest(id)))?;
+
+    // The alarm over an empty start can outlast the window, and further empty starts.
+    let mut next = manifest.last_before_empty_start();
+    for _ in 0..MAX_EMPTY_STARTS_IN_A_ROW {
+        let Some(id) = next.and_then(|id| listing.find_copy_of(&id)) else { break };
+        let end = cache.manifest(&id)?;
+        if id != manifest.id && needed.insert(id) {
+            loaded.push(end);
+        }
+        next = end.as_ref().ok().and_then(|end| end.manifest.last_before_empty_start());
+    }
+
     let loaded = loaded.into_iter().flatten().map(|loaded| &loaded.manifest);
     let manifests: Vec<_> = loaded.chain([manifest]).collect();
     let to_candidate = |manifest: &&Manifest| {

@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::stream::{AccountsState, SegmentHeader, SegmentKind, TimelineId};
+use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::CacheQueryResult;
@@ -255,12 +256,12 @@ pub(super) fn ensure_no_changes_until(
         }
     }
 
-    let format_time = |time: DateTime<Utc>| time.format("%Y-%m-%d %H:%M:%S UTC").to_string();
     let why = match until {
         _ if time > cache.now => {
-            format!("that time is in the future; the current time is {}", format_time(cache.now))
+            let now = cache.now.format("%Y-%m-%d %H:%M:%S UTC");
+            format!("that time is in the future; the current time is {now}")
         }
-        Some(until) => format!("the change archive ends at {}", format_time(until)),
+        Some(until) => format!("the change archive ends at {} UTC", format_point_time(until)),
         None => "no changes have been archived".to_owned(),
     };
     let wanted = format!("{} ({why})", PointName::At(time));

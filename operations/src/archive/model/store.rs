@@ -351,6 +351,7 @@ impl Store {
             ObjectRequest::TimelineListing => {
                 ObjectContent::TimelineListing(self.timelines().collect())
             }
+            ObjectRequest::AcceptedLosses => ObjectContent::AcceptedLosses(Vec::new()),
             ObjectRequest::DeletionLog => {
                 let to_entry = |(timeline, until): (&TimelineId, &Revision)| {
                     let extra = serde_json::Map::new();

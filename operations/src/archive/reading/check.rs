@@ -13,6 +13,7 @@ use chrono::TimeDelta;
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::report::{Finding, FindingKind, Level, Severity, StreamVerifyReport};
 use etcdr_schemas::stream::{SegmentKind, StoredPosition, TimelineId};
+use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{
     Diagnose as _, ExitCode, MemberId, Progress, Revision, SnapshotId, Subcommand,
 };
@@ -260,7 +261,7 @@ fn header_findings(
             && !may_exist(part.last.0.saturating_add(1)..=i64::MAX)
         {
             let last = part.last;
-            let to = part.to.format("%Y-%m-%d %H:%M:%S UTC");
+            let to = format_point_time(part.to) + " UTC";
             let message = format!("no changes have been archived since {to} (revision {last})");
             findings.push(ENDED.at(name.as_str(), message));
         }

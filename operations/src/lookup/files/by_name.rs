@@ -7,7 +7,7 @@ use etcdr_schemas::{ClusterName, NoticeKind};
 use super::identify::classify_truncated_file;
 use super::revision_cache::FileFetchBudget;
 use super::revisions::{DataOrder, MAX_FETCHED_FILES, places_to_order};
-use super::{ClusterFiles, Error, FetchedFile, Fetcher, FoundFile, MAX_FILES, MAX_RECENT_FILES};
+use super::{ClusterFiles, Error, FetchedFile, Fetcher, MAX_FILES, MAX_RECENT_FILES};
 
 impl Fetcher<'_> {
     /// Fetches the file of `cluster` that `name` refers to.
@@ -21,8 +21,14 @@ impl Fetcher<'_> {
     ) -> Result<FetchedFile, Error> {
         let min_complete = if name.is_latest() { MAX_RECENT_FILES } else { MAX_FILES };
         let mut files = self.repository.examine_files(cluster, min_complete).await?;
-        let is_undated = files.complete().next().is_some_and(FoundFile::has_only_modification_time);
-        if name.is_latest() && is_undated && files.files.len() >= MAX_RECENT_FILES {
+        let mut may_have_better_file = false;
+        if let Some(newest) = files.complete().next() {
+            let size = newest.dated_file.listed_file.size;
+            let has_shrunk = files.unexamined.iter().any(|file| file.listed_file.size / 2 > size);
+            may_have_better_file =
+                newest.has_only_modification_time() || newest.may_be_empty() && has_shrunk;
+        }
+        if name.is_latest() && may_have_better_file && files.files.len() >= MAX_RECENT_FILES {
             files = self.repository.examine_files(cluster, MAX_FILES).await?;
         }
 

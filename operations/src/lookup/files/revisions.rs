@@ -17,12 +17,15 @@ use tokio::task::spawn_blocking;
 
 use super::dating::FileNameTime;
 use super::revision_cache::{FileFetchBudget, MAX_COMPARISON_TOTAL_BYTES, RevisionCache};
-use super::{ClusterFiles, Error, FetchedFile, Fetcher, FoundFile};
+use super::{ClusterFiles, Error, FetchedFile, Fetcher, FoundFile, MAX_RECENT_FILES};
 use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 use crate::support::skipped::SkippedData;
 
 /// The maximum number of files that a name downloads or unpacks only to read their revisions.
 pub(super) const MAX_FETCHED_FILES: u64 = 32;
+
+/// The size that a new cluster's database stays below, with what an API server writes at its start.
+const MAX_EMPTY_CLUSTER_BYTES: u64 = 4 << 20;
 
 /// Orders the files of one cluster by their data, and collects what remains in doubt.
 pub(crate) struct DataOrder<'a> {
@@ -206,19 +209,12 @@ impl ClusterFiles {
     fn to_compare_with(&self, last_dated: &FoundFile) -> Vec<&FoundFile> {
         let mut earlier = self.complete().skip_while(|file| file.facts.id != last_dated.facts.id);
         earlier.next();
-        let mut earlier = earlier.filter(|file| file.facts.state == FileState::Listed);
+        let earlier = earlier.filter(|file| file.facts.state == FileState::Listed);
 
         if !last_dated.has_only_modification_time() {
             let series = &last_dated.dated_file.series_key;
-            let previous = earlier.find(|file| file.dated_file.series_key == *series);
-            let Some(previous) = previous else { return Vec::new() };
-            // A second download is worth its time only if the database has shrunk.
-            let has_shrunk = previous.data_size() / 2 > last_dated.data_size();
-            return if has_shrunk || previous.is_readable_in_place() {
-                vec![previous]
-            } else {
-                Vec::new()
-            };
+            let earlier = earlier.filter(|file| file.dated_file.series_key == *series);
+            return files_that_may_precede_a_loss(last_dated, earlier);
         }
 
         // Files that were copied together follow each other closely, in any order.
@@ -237,7 +233,35 @@ impl ClusterFiles {
     }
 }
 
+/// Returns those of the `earlier` files of a series, newest first, that are worth comparing with
+/// `last`. A job keeps saving a cluster that has lost its data, so the loss can be far back.
+fn files_that_may_precede_a_loss<'f>(
+    last: &FoundFile,
+    earlier: impl Iterator<Item = &'f FoundFile>,
+) -> Vec<&'f FoundFile> {
+    let mut compared = Vec::new();
+    for (position, file) in earlier.enumerate() {
+        // A second download is worth its time only if the database has shrunk.
+        if file.data_size() / 2 > last.data_size() {
+            if position < MAX_RECENT_FILES || last.may_be_empty() {
+                compared.push(file);
+            }
+            break;
+        }
+        let is_cheap = file.is_readable_in_place() || last.may_be_empty();
+        if is_cheap && position < MAX_RECENT_FILES {
+            compared.push(file);
+        }
+    }
+    compared
+}
+
 impl FoundFile {
+    /// Returns `true` if the file is as small as that of a cluster that has just started.
+    pub(super) fn may_be_empty(&self) -> bool {
+        self.data_size() <= MAX_EMPTY_CLUSTER_BYTES
+    }
+
     /// Returns `true` if neither the name nor an archive header confirms the file's date.
     pub(super) fn has_only_modification_time(&self) -> bool {
         self.dated_file.time_from_name == FileNameTime::Unusable

@@ -1,13 +1,16 @@
 //! The options between which the operator chooses: a source, or one side of a break.
 
+use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{Revision, Subcommand};
 
 use super::Case;
+use crate::lookup::Ambiguity;
 use crate::recover::plan::SourceChoiceReason;
 use crate::recover::preflight::clients::ClientImpact;
 use crate::recover::probe::split::{Holder, Side, Split};
 use crate::recover::request::{Action, LeaseChoice, Request};
 use crate::recover::step::{Place, Step};
+use crate::support::alternative::{Alternative, PinnedPoint};
 
 impl Case<'_> {
     /// Returns the reason for a choice of the source, and one command per source. Each command
@@ -74,6 +77,28 @@ impl Case<'_> {
         choices
     }
 
+    /// Returns one preview for each recovery point that a moving name could mean.
+    pub(super) fn meanings_of_name(self, ambiguity: &Ambiguity) -> Vec<Step> {
+        let Ambiguity { name, chosen, alternatives, .. } = ambiguity;
+        let causes = ambiguity.causes();
+        let mut choices = vec![Step::text(format!("Choose what `{name}` means: {causes}."))];
+        for Alternative { point, kind } in alternatives {
+            choices.extend(self.preview_of(kind.label(), point));
+        }
+        choices.extend(self.preview_of(&format!("what `{name}` resolves to"), chosen));
+        choices
+    }
+
+    fn preview_of(self, label: &str, point: &PinnedPoint) -> Option<Step> {
+        let action = Action::RestoreBackup(point.name.parse().ok()?);
+        let mut preview = self.request.follow_up_with_move(action).forced(self.request.force);
+        if let Some(repository) = &point.repository {
+            preview.set_global_flag("--repository", repository.clone());
+        }
+        let why = format!("For {label} (revision {}), start with this preview:", point.revision);
+        Some(Step::recover(Place::Option, why, preview))
+    }
+
     /// Returns the previews of the signed data, of this host's data and of the unverified backup.
     fn signature_choices(self) -> Vec<Step> {
         let Self { request, facts, .. } = self;
@@ -84,8 +109,9 @@ impl Case<'_> {
             && let Ok(name) = point.name.parse()
         {
             let mut signed = request.follow_up_with_move(Action::RestoreBackup(name));
-            let key_file = unverified.key_file.display().to_string();
-            signed.global_arguments.extend(["--public-key".to_owned(), key_file]);
+            if let Some(key_file) = &unverified.key_file {
+                signed.set_global_flag("--public-key", key_file.display().to_string());
+            }
             let why = "To restore the signed data, start with this preview:";
             choices.push(Step::recover(Place::Option, why, signed.forced(request.force)));
         }
@@ -138,7 +164,7 @@ impl Case<'_> {
             let why = format!(
                 "Or, to restore the data that was backed up at {} and also lost, start with this \
                  preview:",
-                point.at.format("%F %T UTC")
+                format_point_time(point.at) + " UTC"
             );
             choices.push(self.restore_backup(&why, &point.name, force));
         }

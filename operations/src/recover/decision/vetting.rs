@@ -53,7 +53,7 @@ impl Case<'_> {
     /// Returns what the command `order` would be refused for, by the functions that it runs itself.
     fn vetoes_of(self, order: &Request) -> Vec<Veto> {
         let Self { request, facts, assessment } = self;
-        let order = &Request { left_behind: request.left_behind.clone(), ..order.clone() };
+        let order = &Request { choice: request.choice.clone(), ..order.clone() };
         let task = match plan_recovery(order, facts, assessment) {
             Ok(plan) => plan.task,
             Err(error) => return vec![Veto::new(error)],

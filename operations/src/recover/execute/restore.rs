@@ -11,7 +11,7 @@ use etcdr_schemas::{HasNotices as _, NoticeKind};
 
 use crate::archive::BuiltPoint;
 use crate::error::recover::RecoverError;
-use crate::lookup::{BuildOptions, Purpose, Reference, Source};
+use crate::lookup::{BuildOptions, Choice, Purpose, Reference};
 use crate::platform::member::LocalMember;
 use crate::recover::context::Context;
 use crate::recover::host::journal::{Journal, Origin};
@@ -27,7 +27,7 @@ pub(crate) async fn restore_in_place(
     context: &Context<'_>,
     host: &LocalMember,
     journal: &Journal,
-    built: Option<Source<BuiltPoint>>,
+    built: Option<Choice<BuiltPoint>>,
 ) -> Result<RestoreReceipt, Error> {
     let targets = vec![host.restore_target()?];
 
@@ -53,7 +53,7 @@ pub(crate) async fn restore_in_place(
     };
     let source = match built {
         Some(built) => built,
-        None => resolver.look_up(&reference, build_options).await.into_resolution().result?,
+        None => resolver.choose(&reference, build_options).await.into_resolution().result?,
     };
     let (opened, point_in_time) = restore::open_source(&resolver, source, false).await?;
 

@@ -20,8 +20,12 @@ use crate::archive::{BuiltPoint, Finder, FoundPoint, MakeFile, PointName};
 use crate::backup_cache::is_unreadable_object;
 use crate::error::recover::RecoverError;
 use crate::get::Check;
+use crate::lookup::depth::Depth;
 use crate::lookup::keyspace::Keyspace;
-use crate::lookup::{self, BuildOptions, Locate, Purpose, Reference, Resolver};
+use crate::lookup::{
+    self, Ambiguity, BuildOptions, Choice, Locate, Lookup, PendingChoice, Purpose, Reference,
+    Resolver,
+};
 use crate::platform::server_token::{BootstrapKeys, Token};
 use crate::recover::context::Context;
 use crate::recover::host::journal::Journal;
@@ -50,7 +54,9 @@ pub(crate) struct CheckedSource {
     pub(crate) source: RestoreSource,
     pub(crate) impact: ClientImpact,
     /// The verified database of a point in time, if it was built for a data directory.
-    pub(crate) built: Option<lookup::Source<BuiltPoint>>,
+    pub(crate) built: Option<Choice<BuiltPoint>>,
+    /// The other data that the source's moving name could mean. It prevents the restore.
+    pub(crate) ambiguity: Option<Box<Ambiguity>>,
     /// The reason why a time may not have the users and roles of that time.
     pub(crate) accounts_warning: Option<String>,
     /// The server token that the data needs.
@@ -73,6 +79,7 @@ impl CheckedSource {
             source,
             impact: ClientImpact::default(),
             built: None,
+            ambiguity: None,
             accounts_warning: None,
             token: None,
             verified: Vec::new(),
@@ -102,6 +109,8 @@ impl CheckedSource {
 pub(super) struct SourceSearch<'a> {
     pub(super) context: &'a Context<'a>,
     pub(super) facts: &'a RecoveryFacts,
+    /// The selection of the repository for the name that the request stands for.
+    pub(super) choice: Option<&'a PendingChoice>,
     /// The directory for which a point in time is built, if it is to be restored.
     pub(super) data_dir: Option<&'a Path>,
     /// The data that could not be used so far.
@@ -117,7 +126,7 @@ impl SourceSearch<'_> {
         let context = &context.with_settings(secondary.as_ref().unwrap_or(context.settings));
 
         let mut skipped = Vec::new();
-        let checked = check_source(context, facts, &source, data_dir, &mut skipped).await;
+        let checked = check_source(context, facts, (&source, None), data_dir, &mut skipped).await;
         for data in &skipped {
             context.report_notice(&data.notice());
         }
@@ -133,7 +142,7 @@ impl SourceSearch<'_> {
         action: &Action,
         mut sources: Vec<RestoreSource>,
     ) -> Result<CheckedSource, Error> {
-        let Self { context, facts, data_dir, .. } = *self;
+        let Self { context, facts, choice, data_dir, .. } = *self;
         let is_automatic = *action == Action::Recover;
         let wants_newest =
             is_automatic || matches!(action, Action::RestoreBackup(name) if means_newest(name));
@@ -143,7 +152,8 @@ impl SourceSearch<'_> {
         while tried.len() <= MAX_SOURCE_FALLBACKS && !sources.is_empty() {
             let source = sources.remove(0);
             let mut skipped = Vec::new();
-            let checked = check_source(context, facts, &source, data_dir, &mut skipped).await;
+            let checked =
+                check_source(context, facts, (&source, choice), data_dir, &mut skipped).await;
             let error = match checked {
                 Ok(checked) => {
                     self.skipped.extend(skipped);
@@ -256,42 +266,64 @@ async fn older_backup(
     }
 }
 
+/// A source, with the selection of the repository that has preceded the run.
+type NamedSource<'a> = (&'a RestoreSource, Option<&'a PendingChoice>);
+
+/// Resolves `reference`, and continues the `pending` choice if that is for the same name.
+async fn choose<P>(
+    resolver: &Resolver<'_>,
+    reference: &Reference,
+    pending: Option<&PendingChoice>,
+    depth: impl Depth<P>,
+) -> Lookup<Choice<P>> {
+    match (reference, pending) {
+        (Reference::Name(name), Some(pending)) if *name == pending.selection.name => {
+            pending.resolve(resolver, name, depth).await
+        }
+        _ => resolver.choose(reference, depth).await,
+    }
+}
+
 /// Verifies a source, or only resolves its name if the operator restores it manually.
 async fn check_source(
     context: &Context<'_>,
     facts: &RecoveryFacts,
-    source: &RestoreSource,
+    (source, pending): NamedSource<'_>,
     data_dir: Option<&Path>,
     skipped: &mut Vec<SkippedData>,
 ) -> Result<CheckedSource, Error> {
     if facts.member.is_some() {
         let verification =
-            Box::pin(verify_source_or_copy(context, facts, source, data_dir, skipped));
+            Box::pin(verify_source_or_copy(context, facts, (source, pending), data_dir, skipped));
         let mut wait = PollTimer::start(context.on_event);
         return wait.run_attempt("the verification of the source", verification).await;
     }
 
     let mut source = source.clone();
+    let mut ambiguity = None;
     if let SourceLocation::Backup(name) = &mut source.location {
         let resolver = context.resolver(context.settings);
-        let lookup = Box::pin(resolver.look_up(&Reference::Name(name.clone()), Locate)).await;
+        let reference = Reference::Name(name.clone());
+        let lookup = Box::pin(choose(&resolver, &reference, pending, Locate)).await;
         if let Some(position) = lookup.position() {
             source.revision = Some(position.revision);
         }
-        let found = lookup.record_in(skipped).result?;
+        let choice = lookup.record_in(skipped).result?;
+        ambiguity = choice.ambiguity();
+        let found = choice.for_checks();
 
         // Only a time lets the restore choose between snapshots that differ in their accounts.
-        let keeps_time = match &found {
+        let keeps_time = match found {
             lookup::Source::PointInTime(_, point) => {
                 name.time().is_some_and(|time| point.base.time() >= time)
             }
             _ => false,
         };
-        if !keeps_time && let Some(pinned) = pinned_name(&found, |point| point) {
+        if !keeps_time && let Some(pinned) = pinned_name(found, |point| point) {
             *name = pinned;
         }
     }
-    Ok(CheckedSource::unread(source))
+    Ok(CheckedSource { ambiguity, ..CheckedSource::unread(source) })
 }
 
 /// Like [`verify_source`], but turns to the member's snapshot stream if a check has failed while
@@ -299,16 +331,17 @@ async fn check_source(
 async fn verify_source_or_copy(
     context: &Context<'_>,
     facts: &RecoveryFacts,
-    source: &RestoreSource,
+    (source, pending): NamedSource<'_>,
     data_dir: Option<&Path>,
     skipped: &mut Vec<SkippedData>,
 ) -> Result<CheckedSource, Error> {
     let SourceLocation::Database { file, directory, .. } = &source.location else {
-        return Box::pin(verify_source(context, facts, source, data_dir, skipped)).await;
+        return Box::pin(verify_source(context, facts, (source, pending), data_dir, skipped)).await;
     };
 
     let stamp = FileStamp::of(file);
-    let result = Box::pin(verify_source(context, facts, source, data_dir, skipped)).await;
+    let result =
+        Box::pin(verify_source(context, facts, (source, pending), data_dir, skipped)).await;
     if result.is_ok() || !stamp.has_changed() {
         return result;
     }
@@ -323,7 +356,8 @@ async fn verify_source_or_copy(
         replay: None,
     };
     let copied = RestoreSource { location, revision: source.revision };
-    let mut checked = Box::pin(verify_source(context, facts, &copied, data_dir, skipped)).await?;
+    let mut checked =
+        Box::pin(verify_source(context, facts, (&copied, None), data_dir, skipped)).await?;
     checked.source.location = source.location.clone();
     // The restore copies the whole file, including the space that etcd has preallocated.
     checked.file_bytes = file.metadata()?.len();
@@ -360,7 +394,7 @@ async fn check_keys(
 async fn verify_source(
     context: &Context<'_>,
     facts: &RecoveryFacts,
-    source: &RestoreSource,
+    (source, pending): NamedSource<'_>,
     data_dir: Option<&Path>,
     skipped: &mut Vec<SkippedData>,
 ) -> Result<CheckedSource, Error> {
@@ -383,20 +417,21 @@ async fn verify_source(
         file: &create_file,
         progress: &resolver.progress,
     };
-    let lookup = resolver.look_up(&reference, options).await;
+    let lookup = Box::pin(choose(&resolver, &reference, pending, options)).await;
     // The diagnosis has checked only the first choice, and not the backup before a corrupt one.
     if lookup.unverified().is_some() && facts.backups.unverified.is_none() {
         skipped.push(SkippedData::untrusted(source.name()));
     }
     let resolution = lookup.record_in(skipped);
     context.report_warnings(&resolution.notices);
-    let built = resolution.result?;
-    let location = match pinned_name(&built, |built| &built.found) {
+    let choice = resolution.result?;
+    let built = choice.for_checks();
+    let location = match pinned_name(built, |built| &built.found) {
         Some(pinned) => SourceLocation::Backup(pinned),
         None => source.location.clone(),
     };
 
-    let report = verify_records(context, source, &built, replayed.as_ref(), &new_file).await?;
+    let report = verify_records(context, source, built, replayed.as_ref(), &new_file).await?;
     let revision = match source.location {
         SourceLocation::Backup(_) => report.revision,
         SourceLocation::Database { .. } => report.revision.max(source.revision),
@@ -410,7 +445,7 @@ async fn verify_source(
     // The keys are opened by the first check that needs them.
     let opened = OnceCell::new();
     let keys = || async {
-        let open = || Box::pin(open_keys(&resolver, &built, &reference, &new_file));
+        let open = || Box::pin(open_keys(&resolver, built, &reference, &new_file));
         opened.get_or_try_init(open).await.cloned()
     };
     let (verified, token) = Box::pin(check_keys(context, facts, keys())).await?;
@@ -429,13 +464,14 @@ async fn verify_source(
 
     let is_point_in_time = matches!(built, lookup::Source::PointInTime(..));
     let is_reusable = data_dir.is_some() && is_point_in_time;
-    let accounts_warning = accounts_warning(&built)?;
+    let accounts_warning = accounts_warning(built)?;
     Ok(CheckedSource {
         token,
         verified,
         source,
         impact,
-        built: if is_reusable { Some(built) } else { None },
+        ambiguity: choice.ambiguity(),
+        built: if is_reusable { Some(choice) } else { None },
         accounts_warning,
         file_bytes: report.plain_size.unwrap_or_default(),
         used_bytes: if let Reference::Path(path) = &reference { used_bytes_of(path) } else { None },

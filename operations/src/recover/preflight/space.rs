@@ -8,7 +8,7 @@ use etcdr_restore_engine::restore::RequiredSpace;
 
 use super::source::CheckedSource;
 use crate::Error;
-use crate::lookup::Source;
+use crate::lookup::{Choice, Source};
 use crate::platform::member::LocalMember;
 use crate::recover::host::host_control::Recovery;
 use crate::recover::host::local::{database_in, databases};
@@ -26,7 +26,7 @@ pub(super) fn check_space_for_restore(
     // The keys of old API servers are removed from a point in time without a copy.
     let is_rebuilt =
         impact.drops_leased_keys(request) || !impact.is_plain_etcd() && !checked.is_point_in_time;
-    let built_file = match &checked.built {
+    let built_file = match checked.built.as_ref().map(Choice::for_checks) {
         Some(Source::PointInTime(_, built)) => Some(built.written.path()),
         _ => None,
     };

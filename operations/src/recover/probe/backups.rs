@@ -197,7 +197,8 @@ impl AvailableBackups {
         if let Some(deletion) = &self.recent_mass_deletion {
             points.push(RecoverPoint {
                 name: self.name_before(deletion),
-                at: deletion.at,
+                // The time of the deletion itself would select its first change.
+                at: deletion.at - TimeDelta::milliseconds(1),
                 revision: Some(deletion.before),
                 what: format!("before {} were deleted", describe_deleted_objects(deletion)),
             });

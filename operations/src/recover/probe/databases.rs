@@ -5,7 +5,7 @@ use etcdr_repository::unpack;
 use super::facts::RecoveryFacts;
 use super::replay::try_wal_replay;
 use crate::Error;
-use crate::lookup::Source;
+use crate::lookup::Choice;
 use crate::platform::layout::HostLayout;
 use crate::recover::context::Context;
 use crate::recover::host::local::{self, LocalDatabase, WalReplayState};
@@ -29,7 +29,7 @@ pub(super) async fn read_packed_source(
     let Some(mut data) = facts.requested_database.clone() else { return Ok(None) };
     if unpack::is_plain(&data.path).is_ok_and(|is_plain| !is_plain) {
         let resolver = context.resolver(context.settings);
-        let opening = Box::pin(open_source(&resolver, Source::File(data.path.clone()), false));
+        let opening = Box::pin(open_source(&resolver, Choice::of_file(data.path.clone()), false));
         let (opened, _) =
             PollTimer::start(context.on_event).run_attempt("the file to be read", opening).await?;
 

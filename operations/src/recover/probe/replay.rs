@@ -58,7 +58,7 @@ pub(crate) async fn build_database_from_wal(
             file: &create_file,
             progress: &resolver.progress,
         };
-        let source = resolver.look_up(&reference, build_options).await.into_resolution().result?;
+        let source = resolver.choose(&reference, build_options).await.into_resolution().result?;
         let result =
             Box::pin(open_with_replay(&resolver, source, false, &options, &create_file)).await;
 

@@ -5,6 +5,7 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::lineage::{BreakKind, Evidence, State};
 use etcdr_schemas::plural::counted;
+use etcdr_schemas::units::format_point_time;
 
 use crate::lookup::records::{RecordEvidence, RecordSummary};
 
@@ -189,7 +190,7 @@ impl Side {
             text += &format!(", to {key}");
         }
         if let Holder::Backup(_, at) = &self.holder {
-            text += &format!(", backed up at {}", at.format("%F %T UTC"));
+            text += &format!(", backed up at {} UTC", format_point_time(*at));
         }
         text
     }

@@ -3,6 +3,7 @@
 use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::report::RecoverMember;
+use etcdr_schemas::units::format_point_time;
 
 use crate::platform::instructions::{capitalize, format_paths};
 use crate::platform::rehearsal::{KmsPlugin, find_kms_plugins};
@@ -64,7 +65,7 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts, is_detailed: bool) -> Vec<St
         findings.push(loss);
     }
     for point in &facts.backups.other_lost_ends {
-        let time = point.at.format("%F %T UTC");
+        let time = format_point_time(point.at) + " UTC";
         findings.push(format!("The data of {time} was lost too. Its last point is {}", point.name));
     }
     findings.extend(facts.splits().flat_map(Split::describe));
@@ -181,7 +182,7 @@ fn describe_journal(facts: &RecoveryFacts) -> Vec<String> {
 /// point before it.
 fn describe_loss(facts: &RecoveryFacts) -> Option<String> {
     let point = facts.backups.pinned_recovery_points().into_iter().next()?;
-    let time = point.at.format("%F %T UTC");
+    let time = format_point_time(point.at) + " UTC";
     let event = if let Some(loss) = &facts.backups.loss {
         format!("Between {time} and {}, {}", loss.seen_at.format("%F %T UTC"), loss.kind)
     } else {

@@ -2,6 +2,7 @@
 
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::RecoverInstruction;
+use etcdr_schemas::units::format_point_time;
 
 use crate::recover::assessment::{Problem, peer_with_newer_data};
 use crate::recover::briefing::BriefingSection;
@@ -150,7 +151,7 @@ fn describe_newest_data(facts: &RecoveryFacts) -> String {
     let Some(point) = saved else {
         return "Data is at risk: etcdr has found none here or in the backups.".to_owned();
     };
-    let time = point.at.format("%F %T UTC");
+    let time = format_point_time(point.at) + " UTC";
     let unless = if has_silent_peers { ", unless another host has them" } else { "" };
     format!("Data is at risk: any writes after the backup of {time} are lost{unless}.")
 }

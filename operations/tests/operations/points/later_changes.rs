@@ -15,10 +15,10 @@ async fn note(steps: &[Step], revision: i64) -> Option<String> {
     let world = TestRepository::build(&[one_timeline(), steps.to_vec()].concat()).await;
     let TestRepository { repository, cluster, .. } = &world;
     let ids = repository.list(cluster).await.unwrap().ids;
-    let name = ids.into_iter().find(|id| id.revision().0 == revision).unwrap().into();
+    let id = ids.into_iter().find(|id| id.revision().0 == revision).unwrap();
 
     let (identities, memory) = (Identities::none(), world.memory());
-    let opened = restore::open_snapshot(repository, cluster, &name, &identities, &memory, now());
+    let opened = restore::open_snapshot(repository, cluster, id, &identities, &memory, now());
     let dir = tempfile::tempdir().unwrap();
     let targets = vec![Target {
         name: "a".to_owned(),

@@ -6,13 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use etcdr_schemas::MemberId;
-
 use crate::format::bolt::page::{self, BUCKET_FLAG, HEADER, Header, Node};
 use crate::format::buckets;
 use crate::format::facts::{
-    self, BucketRoots, KeyBucketRoot, MembersBucketRoot, MetaBucketValues, parse_member_id,
-    read_member_ids, read_meta_bucket_values,
+    self, BucketRoots, KeyBucketRoot, MembersBucketRoot, Membership, MetaBucketValues,
+    parse_member_id, read_meta_bucket_values,
 };
 use crate::format::mvcc::RowKey;
 
@@ -35,7 +33,7 @@ pub(super) enum MetadataLeaf {
     /// A leaf of the `meta` bucket. `None` if its records are invalid.
     MetaBucket(Option<MetaBucketValues>),
     /// A leaf of the `members` bucket.
-    Members(Vec<MemberId>),
+    Members(Membership),
 }
 
 impl MetadataLeaf {
@@ -51,7 +49,7 @@ impl MetadataLeaf {
         {
             Some(Self::MetaBucket(read_meta_bucket_values(node).ok()))
         } else if first.value.first() == Some(&b'{') && parse_member_id(first.key).is_some() {
-            Some(Self::Members(read_member_ids(node)))
+            Some(Self::Members(Membership::from_leaf(node)))
         } else {
             None
         }
@@ -66,13 +64,13 @@ impl MetadataLeaf {
                     _ => 0,
                 };
                 let members = match &roots.members_bucket {
-                    Some(MembersBucketRoot::Inline(members)) => size_of_val(members.as_slice()),
+                    Some(MembersBucketRoot::Inline(members)) => members.heap_bytes(),
                     _ => 0,
                 };
                 records + members
             }
             Self::MetaBucket(_) => 0,
-            Self::Members(members) => size_of_val(members.as_slice()),
+            Self::Members(members) => members.heap_bytes(),
         };
         LEAF_OVERHEAD_BYTES + contents
     }

@@ -209,12 +209,13 @@ async fn interrupted_export_fails_and_leaves_no_file() {
 async fn snapshot_and_file_restore_to_the_same_result() {
     let fixture = RepositoryFixture::new().await;
     let manifest = fixture.import().await;
-    let RepositoryFixture { repository, identities, cluster, latest } = &fixture;
+    let RepositoryFixture { repository, identities, cluster, .. } = &fixture;
 
     let memory = Memory::from_settings(&Settings::default());
-    let by_name = restore::open_snapshot(repository, cluster, latest, identities, &memory, now())
-        .await
-        .unwrap();
+    let by_name =
+        restore::open_snapshot(repository, cluster, manifest.id, identities, &memory, now())
+            .await
+            .unwrap();
     let by_image = restore::open_image(repository, &manifest, identities).await.unwrap();
     let by_file = restore::open_file(snapshot_file(), false, Identities::none()).await.unwrap();
 

@@ -71,7 +71,9 @@ fn one_member_of_a_serving_cluster_is_not_restored() {
     run(&backup, &format!("{in_place} --dry-run")).assert_ok().assert_notice("restore.old_cluster");
 
     let clone = "--initial-advertise-peer-urls http://127.0.0.1:1";
-    run(&backup, &format!("restore {id} --data-dir clone --name {name} {clone}")).assert_ok();
+    refusal(&backup, &format!("restore {id} --data-dir clone --name {name} {clone}"));
+    let clone = "--initial-cluster a=http://127.0.0.1:1,b=http://127.0.0.1:2";
+    run(&backup, &format!("restore {id} --all-members clone {clone}")).assert_ok();
     let commands = refusal(&backup, &format!("restore {id} --data-dir blank --name {name}"));
     assert!(!backup.dir().join("blank").exists());
     run_words(&backup, &commands[1].1).assert_ok();
@@ -80,6 +82,32 @@ fn one_member_of_a_serving_cluster_is_not_restored() {
     assert_eq!(codes(&refusal(&backup, &in_place)), ["rerun"], "there is no quorum to rejoin");
     cluster.kill_member(0);
     run(&backup, &in_place).assert_ok();
+}
+
+#[test]
+#[ignore = "extended: waits for elections"]
+fn members_that_joined_after_the_backup_are_asked_too() {
+    let mut backup = BackupFixture::new();
+    let settings = ClusterSettings::growing();
+    let mut cluster = Cluster::with_settings(newest(), 1, &backup.dir().join("live"), settings);
+    backup.use_cluster(&cluster);
+    let id = backup.save();
+    for name in ["m1", "m2"] {
+        cluster.add_member(TestMember::new(name, backup.dir().join(name)));
+    }
+    run(&backup, &format!("restore {id} --data-dir scratch --name scratch")).assert_ok();
+
+    // Only the first member can name the silent one.
+    cluster.kill_member(2);
+    let line = format!("restore {id} --data-dir restored --name other");
+    refusal(&backup, &line);
+
+    // Only a later snapshot can name those that serve.
+    cluster.start_member(2);
+    etcdr_tests::clock::wait_for_next_second();
+    run(&backup, "snapshot save").assert_ok();
+    cluster.kill_member(0);
+    refusal(&backup, &line);
 }
 
 #[test]
@@ -200,6 +228,18 @@ fn snapshot_restore_bumps_kubernetes_data_above_every_known_revision() {
     run(&backup, line).assert_ok();
 
     remove_tree(backup.path("data")).unwrap();
+    let receipt = run(&backup, line).assert_ok().json();
+    assert_eq!(receipt["plan"]["bump"], first, "etcd has never run on the earlier restore");
+
+    remove_tree(backup.path("data")).unwrap();
+    let member = TestMember::new("default", backup.dir().join("data"));
+    let urls = initial_cluster(std::slice::from_ref(&member)).replace("default=", "");
+    run(&backup, &format!("{line} --initial-advertise-peer-urls {urls}")).assert_ok();
+    let mut restored = boot_restored(newest(), vec![member]);
+    restored.put("written", "after the restore");
+    restored.ctl(&["defrag"]);
+    restored.kill();
+    fs::rename(backup.path("data"), backup.path("data.old")).unwrap();
     let commands = refusal(&backup, line);
     assert!(!backup.dir().join("data").exists());
     let words = [&commands[0].1[..], &["-o".to_owned(), "json".to_owned()]].concat();
