@@ -152,6 +152,11 @@ impl RepositoryCopy<'_> {
         context: &CopyContext<'_>,
     ) -> Result<(), Error> {
         self.record_origin_repositories(survey, (context.clock)()).await?;
+        let CopyRequest { from, to, cluster, .. } = self.request;
+        // Without these records, the destination only keeps an alarm, so the copy continues.
+        if let Err(error) = Box::pin(to.copy_accepted_losses(from, cluster)).await {
+            tracing::warn!(%error, "cannot copy the accepted losses");
+        }
 
         let missing = rows.iter().filter(|row| row.outcome == CopyOutcome::Missing);
         let missing_ids: Vec<SnapshotId> = missing.map(|row| row.id).collect();
@@ -179,7 +184,6 @@ impl RepositoryCopy<'_> {
             };
             (bytes, copy)
         });
-        let CopyRequest { from, to, .. } = self.request;
         let (_, result) = to.overlap_copies(from).complete_sized(copies).await;
         context.progress.end();
         result

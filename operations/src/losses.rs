@@ -2,7 +2,6 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Loss, Repository, SnapshotName};
-use etcdr_schemas::report::SignatureState;
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, SnapshotId, Subcommand, message};
 
 use crate::Error;
@@ -73,7 +72,7 @@ pub async fn accept(
     }
 
     let signer = settings.signing_key()?;
-    let is_signed = latest.signature != SignatureState::Unsigned;
+    let is_signed = repository.expects_signatures(&listing.shown);
     let checking = match &signer {
         Some(signer) => repository.clone().with_public_key(signer.public_key()?),
         None if is_signed => return Ok(Err(NotAccepted::NeedsSigningKey)),

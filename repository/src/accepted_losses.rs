@@ -8,7 +8,7 @@ use futures_util::StreamExt as _;
 use crate::error::Result;
 use crate::layout;
 use crate::lineages::Lineages;
-use crate::records::JsonRecord as _;
+use crate::records::{JsonRecord as _, none_if_missing};
 use crate::repository::Repository;
 use crate::sign::{SignatureSubject, SigningKey};
 use crate::store::overlap::Work;
@@ -81,6 +81,26 @@ impl Repository {
             return lineages;
         }
         lineages.with_accepted_losses(self.accepted_losses(cluster).await)
+    }
+
+    /// Copies the records that `source` accepts and this repository lacks, with their signatures.
+    ///
+    /// # Errors
+    /// Returns [`crate::Error::Store`].
+    pub async fn copy_accepted_losses(&self, source: &Self, cluster: &ClusterName) -> Result<()> {
+        for last in source.accepted_losses(cluster).await {
+            let key = layout::accepted_loss(cluster, &last);
+            if self.head_object(&key).await?.is_some() {
+                continue;
+            }
+            for key in [layout::signature_of(&key), key] {
+                let read = source.read_small_object(&key, LossAcceptance::MAX_BYTES).await;
+                if let Some(bytes) = none_if_missing(read)? {
+                    self.put_object(&key, &bytes).await?;
+                }
+            }
+        }
+        Ok(())
     }
 
     async fn read_accepted_loss(

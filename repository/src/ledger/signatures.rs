@@ -60,7 +60,8 @@ impl Repository {
     }
 
     /// Returns `true` if a public key is configured, or one of the newest snapshots is signed.
-    pub(super) fn expects_signatures(&self, listed: &BTreeMap<SnapshotId, ManifestStamps>) -> bool {
+    #[must_use]
+    pub fn expects_signatures(&self, listed: &BTreeMap<SnapshotId, ManifestStamps>) -> bool {
         let snapshots = listed.values().rev().filter(|stamps| stamps.manifest.is_some());
         self.checks_signatures()
             || snapshots.take(RECENT_SNAPSHOTS).any(|stamps| stamps.signature.is_some())

@@ -203,7 +203,7 @@ impl Situation {
             "snapshot" => {
                 let id = output.json()["id"].as_str().unwrap().to_owned();
                 let value = self.value_in(&id);
-                self.backup.run(&["snapshot", "release", &id]).assert_ok();
+                self.backup.run(&["snapshot", "hold", &id, "--release"]).assert_ok();
                 self.backup
                     .run(&["snapshot", "delete", &id, "--force", "--yes", "--warnings-ok"])
                     .assert_ok();

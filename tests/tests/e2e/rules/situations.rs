@@ -169,6 +169,11 @@ fn emptied_cluster_has_been_saved_for_days_until_the_loss_is_accepted() {
     let status = agent.wait_for_status("a listing", |status| status["newest"]["id"].is_string());
     assert!(!status["warnings"].to_string().contains("revision.went_back"), "{status}");
 
+    let replica = format!("file://{}", backup.path("replica"));
+    backup.run(&["init", "--repository", &replica, "--recipient", &backup.recipient()]).assert_ok();
+    backup.run(&["copy", "--all", "--to", &replica]).assert_ok();
+    backup.run(&["restore", "now", "--repository", &replica, "--data-dir", "copied"]).assert_ok();
+
     let signature = format!("recovery/accepted/{id}.json.minisig");
     let signature = backup.object_keys().into_iter().find(|key| key.ends_with(&signature)).unwrap();
     fs::remove_file(backup.object_path(&signature)).unwrap();
