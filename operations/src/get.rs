@@ -1,5 +1,6 @@
 //! Opens the [`Keyspace`] of every kind of [`Source`]. No database is built for a point in time.
 
+use std::ops::Deref;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -27,9 +28,17 @@ pub enum Check {
     None,
     /// The checksum of a file, which has no smaller ones.
     FileChecksum,
-    /// Also the HashKV of a point in time, whose corrupt objects are then replaced with others.
-    /// This is for data that is written back.
-    All,
+}
+
+/// The keys of a recovery point whose name is beyond doubt. Only these can be written back.
+pub struct ChosenKeyspace(Keyspace);
+
+impl Deref for ChosenKeyspace {
+    type Target = Keyspace;
+
+    fn deref(&self) -> &Keyspace {
+        &self.0
+    }
 }
 
 /// The result of [`Resolver::search_keys`].
@@ -50,22 +59,41 @@ impl Resolver<'_> {
         check: Check,
         new_file: &MakeFile<'_>,
     ) -> Resolution<Keyspace> {
-        if check != Check::All {
-            return self.open_resolved(self.locate(reference).await, check, new_file).await;
-        }
+        self.open_resolved(self.locate(reference).await, check, new_file).await
+    }
 
-        let mut found = self.look_up(reference, Verify(&self.progress)).await.into_resolution();
+    /// Opens the keys that will be written back. The HashKV of a point in time is verified too, and
+    /// its corrupt objects are replaced with others.
+    pub async fn choose_keyspace(
+        &self,
+        reference: &Reference,
+        new_file: &MakeFile<'_>,
+    ) -> Resolution<ChosenKeyspace> {
+        let verified = self.choose_keys(reference, Verify(&self.progress)).await;
+        let located = Box::pin(self.choose_keys(reference, Locate));
+        let Resolution { result, secondary, notices } =
+            self.open_verified(verified, located, new_file).await;
+        Resolution { result: result.map(ChosenKeyspace), secondary, notices }
+    }
+
+    /// Opens the `verified` source, or else the `located` one if only its base snapshot is corrupt.
+    async fn open_verified(
+        &self,
+        mut verified: Resolution<Source<FoundPoint>>,
+        located: impl Future<Output = Resolution<Source<FoundPoint>>>,
+        new_file: &MakeFile<'_>,
+    ) -> Resolution<Keyspace> {
         let mut has_corrupt_base = false;
         // No intact snapshot leads to the point in time, but the corrupt one may have the keys.
-        if let Err(error) = &found.result
+        if let Err(error) = &verified.result
             && is_base_snapshot_unreadable(error)
         {
-            found.notices.push(NoticeKind::GetCorruptBase.with(error.to_string()));
-            found.result = self.locate(reference).await.result;
+            verified.notices.push(NoticeKind::GetCorruptBase.with(error.to_string()));
+            verified.result = located.await.result;
             has_corrupt_base = true;
         }
 
-        let mut opened = self.open_resolved(found, check, new_file).await;
+        let mut opened = self.open_resolved(verified, Check::FileChecksum, new_file).await;
         if let Ok(keyspace) = &mut opened.result {
             keyspace.has_corrupt_base = has_corrupt_base;
         }
@@ -116,7 +144,8 @@ impl Resolver<'_> {
         }
 
         drop(found);
-        let opened = self.keyspace(reference, Check::All, new_file).await;
+        let verified = self.look_up(reference, Verify(&self.progress)).await.into_resolution();
+        let opened = self.open_verified(verified, Box::pin(self.locate(reference)), new_file).await;
         self.search_in(opened, selector, values).await
     }
 

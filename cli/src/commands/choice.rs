@@ -44,22 +44,27 @@ pub(crate) async fn use_choice<P, T>(
 /// Converts the error of a command whose first argument is a name. `action` is its verb.
 pub(crate) fn with_choices(error: Error, action: &str) -> Failure {
     let Error::AmbiguousName(ambiguity) = error else { return error.into() };
+    refuse_name(&ambiguity, action, &CommandLine::current().without_first_argument())
+}
+
+/// Returns the refusal for a command `line` that lacks its recovery point.
+pub(super) fn refuse_name(ambiguity: &Ambiguity, action: &str, line: &CommandLine) -> Failure {
     output::print_notices(&ambiguity.unchecked, false);
     CliError {
         what: format!("cannot {action} `{}`: {}", ambiguity.name, ambiguity.causes()),
         safe: "Nothing was changed.".into(),
-        next: list_choices(&ambiguity),
+        next: list_choices(ambiguity, line),
         code: ExitCode::NotCovered,
     }
     .into()
 }
 
-fn list_choices(ambiguity: &Ambiguity) -> Message {
+fn list_choices(ambiguity: &Ambiguity, line: &CommandLine) -> Message {
     let Ambiguity { name, chosen, alternatives, unverified, .. } = ambiguity;
 
     let mut next = Message::default();
     if let Some(Unverified { key_file, signed: Some(point), .. }) = unverified {
-        let mut command = command_for(point, chosen);
+        let mut command = command_for(line, point, chosen);
         if let Some(file) = key_file {
             command = with_public_key(command, file.as_os_str());
         }
@@ -71,11 +76,11 @@ fn list_choices(ambiguity: &Ambiguity) -> Message {
         if *kind == AlternativeKind::Spooled {
             next = message![next, Subcommand::StreamUpload, ", and then "];
         }
-        next = message![next, command_for(point, chosen), ". "];
+        next = message![next, command_for(line, point, chosen), ". "];
     }
 
     if let Some(Unverified { chosen: point, key_file, .. }) = unverified {
-        let mut command = command_for(point, chosen);
+        let mut command = command_for(line, point, chosen);
         if key_file.is_none() {
             command = with_public_key(command, NO_PUBLIC_KEY.as_ref());
         }
@@ -85,7 +90,7 @@ fn list_choices(ambiguity: &Ambiguity) -> Message {
         next = message![next, label, command, "."];
     } else {
         let label = format!("For what `{name}` resolves to (revision {}), run ", chosen.revision);
-        next = message![next, label, command_for(chosen, chosen), "."];
+        next = message![next, label, command_for(line, chosen, chosen), "."];
     }
 
     for Alternative { kind, .. } in alternatives {
@@ -97,9 +102,8 @@ fn list_choices(ambiguity: &Ambiguity) -> Message {
 }
 
 /// Returns the user's command line with `point` instead of its name, which resolved to `chosen`.
-fn command_for(point: &PinnedPoint, chosen: &PinnedPoint) -> SuggestedCommand {
-    let line = CommandLine::current().without_first_argument().with_first_argument(&point.name);
-    let mut command = line.into_command();
+fn command_for(line: &CommandLine, point: &PinnedPoint, chosen: &PinnedPoint) -> SuggestedCommand {
+    let mut command = line.clone().with_first_argument(&point.name).into_command();
     if point.name != chosen.name && point.name.starts_with('@') {
         // Both flags need a snapshot.
         command.remove_flag("--replay");

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use etcdr_operations::get::{Check, FoundKeys};
-use etcdr_operations::lookup::keyspace::{KeyMatches, Keyspace, Values};
+use etcdr_operations::get::{ChosenKeyspace, FoundKeys};
+use etcdr_operations::lookup::keyspace::{KeyMatches, Values};
 use etcdr_operations::platform::LocalControlPlane;
 use etcdr_operations::platform::layout::DATABASE;
 use etcdr_operations::support::at_rest::EncryptionConfig;
@@ -14,6 +14,7 @@ use etcdr_restore_engine::kubernetes::{
 use etcdr_schemas::report::UnreadRevisions;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
 
+use super::choice::refuse_name;
 use super::rerun::CommandLine;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
@@ -190,20 +191,25 @@ pub(super) fn is_backup_source_argument(
     is_name || looks_like_file || is_directory || has_external_snapshots && !word.starts_with('/')
 }
 
-/// Opens the keys of a `NAME|FILE` argument, and returns the exit code for a successful command.
+/// Opens the keys of a `NAME|FILE` argument to write them back, and returns the exit code for a
+/// successful command. `command` is the user's command line without a recovery point.
 pub(super) async fn open_backup_keyspace(
     global: &Global,
     from: &str,
     flags: PointFlags,
-) -> Result<(Keyspace, ExitCode, Vec<Notice>)> {
+    command: &CommandLine,
+) -> Result<(ChosenKeyspace, ExitCode, Vec<Notice>)> {
     let reference = resolve::parse_backup_reference(global, Path::new(from))?;
     let lookup = RecoveryPointLookup::new(global, flags);
     lookup.require_repository(&reference)?;
 
     let new_file = &scratch::create_file_in_temp_dir;
-    let resolution = lookup.resolver.keyspace(&reference, Check::All, new_file).await;
-    let mut resolved = lookup.report_resolution(&reference, resolution).await?;
-    if let Some(ids) = resolved.value.listed.take() {
+    let resolution = Box::pin(lookup.resolver.choose_keyspace(&reference, new_file)).await;
+    if let Err(etcdr_operations::Error::AmbiguousName(ambiguity)) = &resolution.result {
+        return Err(refuse_name(ambiguity, "restore from", command));
+    }
+    let resolved = lookup.report_resolution(&reference, resolution).await?;
+    if let Some(ids) = resolved.value.listed.clone() {
         name_cache::record_snapshot_ids(&resolved.global, ids);
     }
 

@@ -15,7 +15,8 @@ use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Notice, Revision, SnapshotId}
 
 use super::depth::Depth;
 use super::{
-    LeftBehind, Locate, Lookup, Query, Reference, Resolver, Selection, Source, Stored, Unverified,
+    LeftBehind, Locate, Lookup, Query, Reference, Resolution, Resolver, Selection, Source, Stored,
+    Unverified,
 };
 use crate::Error;
 use crate::archive::{Finder, ForkedChanges, FoundPoint, forked_changes};
@@ -83,6 +84,21 @@ impl Resolver<'_> {
 
         let (lookup, meanings) = tokio::join!(lookup, Box::pin(self.begin_meanings(name)));
         Box::pin(meanings.complete(lookup)).await
+    }
+
+    /// Like [`Self::choose`] and [`Choice::confirm`], for some keys that are written back. The
+    /// operator wants their earlier values, so `latest` is not compared with the change archive.
+    pub(crate) async fn choose_keys<P>(
+        &self,
+        reference: &Reference,
+        depth: impl Depth<P>,
+    ) -> Resolution<Source<P>> {
+        let lookup = Box::pin(self.look_up(reference, depth)).await;
+        let Reference::Name(name) = reference else { return lookup.into_resolution() };
+
+        let choice = Box::pin(Meanings::new(name.clone()).complete(lookup)).await;
+        let Resolution { result, secondary, notices } = choice.into_resolution();
+        Resolution { result: result.and_then(Choice::confirm), secondary, notices }
     }
 
     /// Does the first half of [`Self::choose`], for a command that needs the repository first.

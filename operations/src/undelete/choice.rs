@@ -2,6 +2,7 @@
 
 use etcdr_node::Client;
 use etcdr_restore_engine::kubernetes::Selector;
+use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{Notice, NoticeKind};
 
 use super::adjustments::Adjustments;
@@ -281,7 +282,7 @@ fn reason_for(loss: &Loss, history: &RemovalHistory) -> String {
         None => "the last backup of these objects, because their deletion is not archived".into(),
     };
     if let Some(until) = period.until {
-        reason = format!("{reason}; changes are archived up to {}", until.format(TIME_FORMAT));
+        reason = format!("{reason}; changes are archived up to {} UTC", format_point_time(until));
     }
     reason
 }

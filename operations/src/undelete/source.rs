@@ -15,6 +15,7 @@ use super::identity::SourceIdentity;
 use super::{InclusionReason, Objects, SavedObject, max_object_bytes};
 use crate::Error;
 use crate::archive::spans_all_kinds;
+use crate::get::ChosenKeyspace;
 use crate::lookup::keyspace::{KeyMatches, Keyspace, Reader, Record, Selected, Summary};
 use crate::support::at_rest::EncryptionConfig;
 use crate::support::key_prefix::resource_kind_prefix;
@@ -45,14 +46,15 @@ pub struct ReadObjects {
 /// Fails if the keyspace cannot be read, if corruption could affect the objects, if the selector is
 /// ambiguous, or if the objects exceed the memory limit.
 pub async fn read_objects(
-    keyspace: &Keyspace,
+    keyspace: &ChosenKeyspace,
     selector: Selector,
     adjustments: Adjustments,
     all_kinds: bool,
     encryption: &EncryptionConfig,
 ) -> Result<ReadObjects, Error> {
     let max_bytes = max_object_bytes();
-    let limited = keyspace.clone().with_encryption(encryption).with_memory_limit(max_bytes);
+    let limited =
+        Keyspace::clone(keyspace).with_encryption(encryption).with_memory_limit(max_bytes);
     let read = limited.read(move |reader| {
         let objects = MemoryLimitedObjects::new(max_bytes);
         ObjectReader { reader, include_all_kinds: all_kinds, objects }.read(&selector, adjustments)

@@ -155,7 +155,9 @@ impl Situation {
     }
 
     fn check_writer(&self, row: &Row, point: &Point) -> Result<(), String> {
-        let expected = if row.output == "files" { point.saved } else { point.value };
+        // `undelete latest` reverts keys to the snapshot, whatever was archived since.
+        let is_revert = row.output == "etcd" && point.name == "latest" && !self.has_fault;
+        let expected = if row.output == "files" || is_revert { point.saved } else { point.value };
         let (output, written) = self.write(row, &self.words(row, point));
         let is_harmful = self.harmful.contains(&row.command);
         match written {

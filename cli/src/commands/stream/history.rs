@@ -11,7 +11,7 @@ use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
 use etcdr_restore_engine::scan::Unread;
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
-use etcdr_schemas::units::format_bytes;
+use etcdr_schemas::units::{format_bytes, format_point_time};
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, SuggestedCommand, message};
 
 use crate::commands::objects::{self, ObjectFlags};
@@ -268,7 +268,7 @@ fn render_text(report: &KeyHistoryReport) -> String {
     let restored = restored
         .map(|first| format!("changes from @r{first} on belong to a restored or new cluster\n"));
     let until = report.until.filter(|until| report.to.is_none_or(|to| to > *until)).map(|until| {
-        let until = until.format("%Y-%m-%d %H:%M:%S UTC");
+        let until = format_point_time(until) + " UTC";
         format!(
             "\nthe archive ends at {until}: etcd has been idle since, or later changes are not \
              archived yet"

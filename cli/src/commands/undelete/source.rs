@@ -199,7 +199,7 @@ async fn read_point(
     command: &CommandLine,
 ) -> Result<(ReadObjects, ExitCode, Vec<Notice>)> {
     let (keyspace, code, notices) =
-        objects::open_backup_keyspace(global, &name, args.point).await?;
+        objects::open_backup_keyspace(global, &name, args.point, command).await?;
     let read = undelete::read_objects(
         &keyspace,
         selector.clone(),
