@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use clap::ValueEnum as _;
 use etcdr_operations::support::stop::Interrupted;
-use etcdr_schemas::diagnose::{describe_error, wrapped_error};
+use etcdr_schemas::diagnose::wrapped_error;
 use etcdr_schemas::report::{ErrorReport, Named as _};
 use etcdr_schemas::secrets::hide;
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, MessagePart};
@@ -181,7 +181,7 @@ pub(crate) fn build_error_report(error: &Failure, flags: &[TypedFlag]) -> ErrorR
     let advice = typed_flags::add_to_commands(as_sentence(&diagnosis.next.clone()), flags);
     let (next, next_parts) = advice.into_fields();
     ErrorReport {
-        error: describe_error(&***error),
+        error: error.to_string(),
         safe: text_as_sentence(&diagnosis.safe),
         next,
         next_parts,

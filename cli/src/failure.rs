@@ -8,6 +8,7 @@ use std::fmt::{self, Display};
 use std::ops::Deref;
 
 use etcdr_operations::OperationKind;
+use etcdr_schemas::diagnose::describe_error;
 use etcdr_schemas::{Diagnose, Diagnosis};
 
 /// A result whose error type defaults to [`Failure`].
@@ -73,9 +74,10 @@ impl Deref for Failure {
     }
 }
 
+/// Prints the error and its causes, with secrets redacted.
 impl Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.error.fmt(f)
+        f.write_str(&describe_error(&*self.error))
     }
 }
 

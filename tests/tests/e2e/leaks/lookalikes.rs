@@ -1,6 +1,6 @@
 //! Data that looks like a secret is printed and stored whole, and real credentials are not.
 
-use std::fs;
+use std::{fs, slice};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -55,6 +55,7 @@ fn results_commands_and_reports_keep_data_that_looks_like_a_secret() {
     for key in &keys {
         cluster.ctl_with_stdin(&["put", key], &value);
     }
+    cluster.put("/kept", "the cluster is never empty");
     backup.save();
 
     let got = backup.run_json(&["snapshot", "get", "latest", "/app/", "--prefix"]);
@@ -62,10 +63,22 @@ fn results_commands_and_reports_keep_data_that_looks_like_a_secret() {
     assert_eq!(records.len(), keys.len());
     assert!(records.iter().all(|record| record["value"] == BASE64_STANDARD.encode(value)), "{got}");
 
-    let mut drill = vec!["drill", "--html", "a.html", "--warnings-ok"];
+    cluster.ctl(&["del", "/app/", "--prefix"]);
+    backup.save();
+    for format in ["table", "json", "yaml"] {
+        let diff = backup.run(&["diff", "latest~1", "latest", "--wide", "-o", format]);
+        assert_has_all(format, &diff.stdout_text(), &keys);
+    }
+    for key in &keys {
+        let diff = backup.run_json(&["diff", "latest~1", "latest", key]);
+        assert_has_all("the command", &diff["revert_commands"].to_string(), slice::from_ref(key));
+    }
+
+    // A page names the key of a check that has failed.
+    let mut drill = vec!["drill", "--html", "a.html", "-o", "json"];
     drill.extend(keys.iter().flat_map(|key| ["--expect-key", key]));
-    let drilled = backup.run_json(&drill);
-    assert_eq!(backup.run_json(&["drill", "--last"]), drilled);
+    let drilled = backup.run(&drill).assert_code(20).json();
+    assert_eq!(backup.run(&["drill", "--last", "-o", "json"]).json(), drilled);
     assert_has_all("the report", &drilled.to_string(), &keys);
     assert_has_all("the page", &fs::read_to_string(backup.path("a.html")).unwrap(), &keys);
 
@@ -76,18 +89,6 @@ fn results_commands_and_reports_keep_data_that_looks_like_a_secret() {
     agent.wait_for_status("the drill", |_| agent.http_get("/drill").0 == 200);
     assert_has_all("/drill", &agent.http_get("/drill").1, &keys);
     assert_eq!(agent.status()["cluster"], CLUSTER);
-    agent.kill();
-
-    cluster.ctl(&["del", "/app/", "--prefix"]);
-    backup.save();
-    for format in ["table", "json", "yaml"] {
-        let diff = backup.run(&["diff", "latest~1", "latest", "--wide", "-o", format]);
-        assert_has_all(format, &diff.stdout_text(), &keys);
-    }
-    for key in keys {
-        let diff = backup.run_json(&["diff", "latest~1", "latest", &key]);
-        assert_has_all("the command", &diff["revert_commands"].to_string(), &[key]);
-    }
 }
 
 #[test]
