@@ -328,7 +328,7 @@ pub struct CatalogSummary {
     pub newest: Vec<ListedSnapshot>,
     /// The etcd clusters that have snapshots under this cluster name.
     pub clusters: Clusters,
-    /// The last snapshots before etcd started empty, which may be older than those in `newest`.
+    /// The last snapshots before the latest losses, which may be older than those in `newest`.
     pub lost_ends: Vec<Candidate>,
     /// The evidence about the lineages of the snapshots in `newest` and `lost_ends`.
     pub states: SnapshotStates,

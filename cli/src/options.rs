@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use etcdr_node::ConnectOptions;
+use etcdr_operations::lookup::NO_PUBLIC_KEY;
 use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::secrets::Secret;
@@ -15,9 +16,6 @@ use crate::environment;
 use crate::given_secrets::{repeatable_path, repeatable_value};
 use crate::help::GLOBAL_OPTIONS_HEADING;
 use crate::overrides::ConfigOverrides;
-
-/// The value of `--public-key` that overrides a configured key with no key.
-pub(crate) const NO_PUBLIC_KEY: &str = "none";
 
 /// The flags that every command accepts, and the settings resolved from them.
 #[derive(Debug, Clone, Args)]

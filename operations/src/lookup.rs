@@ -49,7 +49,7 @@ pub(crate) use query::base_snapshot_warnings;
 pub use query::{Query, Stored, StoredSnapshot, find_snapshot};
 pub use selection::Selection;
 pub(crate) use selection::select_repository;
-pub use signatures::Unverified;
+pub use signatures::{NO_PUBLIC_KEY, Unverified};
 
 /// A recovery point as the user specified it.
 #[derive(Debug, Clone, PartialEq, Eq)]

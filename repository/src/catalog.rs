@@ -14,7 +14,7 @@ use object_store::ObjectMeta;
 use crate::cache::Stamp;
 use crate::error::{Error, Result, StoreFault};
 use crate::layout;
-use crate::lineages::{Lineages, MAX_EMPTY_STARTS_IN_A_ROW, SnapshotStates};
+use crate::lineages::{Lineages, MAX_LOSSES_IN_A_ROW, SnapshotStates};
 use crate::newest::{self, Candidate, Clusters, SnapshotTime, VerificationStatus, WINDOW};
 use crate::repository::{MAX_SNAPSHOTS, Repository};
 use crate::sign::MAX_MINISIGN_FILE_BYTES;
@@ -455,20 +455,20 @@ impl<'a> RecentSnapshots<'a> {
         }
     }
 
-    /// Returns the last snapshot before each empty start that leads to the newest usable snapshot.
-    /// Their alarms can outlast any window.
+    /// Returns the last snapshot before each loss in the row that leads to the newest usable
+    /// snapshot. The alarm over an empty start can outlast any window.
     ///
     /// # Errors
     /// Returns the same errors as [`RecentSnapshots::load_next_window`].
-    pub async fn read_ends_before_empty_starts(&self) -> Result<Vec<RecentSnapshot>> {
+    pub async fn read_lost_ends(&self) -> Result<Vec<RecentSnapshot>> {
         let newest = self.manifests().find(|manifest| manifest.lineage().is_some());
-        let mut next = newest.and_then(Manifest::last_before_empty_start);
+        let mut next = newest.and_then(Manifest::last_before_loss);
         let mut ends = Vec::new();
-        while ends.len() < MAX_EMPTY_STARTS_IN_A_ROW
+        while ends.len() < MAX_LOSSES_IN_A_ROW
             && let Some(id) = next.and_then(|id| self.listing.find_copy_of(&id))
             && let Some(end) = self.load_snapshot(&id).await?
         {
-            next = end.loaded.as_ref().and_then(|loaded| loaded.manifest.last_before_empty_start());
+            next = end.loaded.as_ref().and_then(|loaded| loaded.manifest.last_before_loss());
             ends.push(end);
         }
         Ok(ends)

@@ -33,7 +33,7 @@ mod uncompared;
 pub use clusters::SplitBrain;
 pub(crate) use clusters::succession;
 pub use evidence::{ArchivedChange, ArchivedTimeline};
-pub use losses::{LOSS_WARNING_PERIOD, Loss, MAX_EMPTY_STARTS_IN_A_ROW};
+pub use losses::{LOSS_WARNING_PERIOD, Loss, MAX_LOSSES_IN_A_ROW};
 pub use predecessors::Predecessors;
 pub(crate) use timelines::CONCURRENT_CLUSTER_THRESHOLD;
 

@@ -103,11 +103,11 @@ impl Manifest {
         (is_bounded && is_own).then_some(record)
     }
 
-    /// Returns the last snapshot before etcd started empty, if this lineage began that way.
+    /// Returns the last snapshot before the loss with which this lineage began, if it did.
     #[must_use]
-    pub fn last_before_empty_start(&self) -> Option<SnapshotId> {
+    pub fn last_before_loss(&self) -> Option<SnapshotId> {
         let origin = self.lineage()?.origin?;
-        if origin.kind == BreakKind::Reset { Some(origin.previous) } else { None }
+        if origin.kind.is_loss() { Some(origin.previous) } else { None }
     }
 
     /// Stores the snapshot's lineage record.

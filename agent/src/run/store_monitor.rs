@@ -318,7 +318,7 @@ async fn summarize_repository(
         }
     }
 
-    let ends_before_empty_starts = recent.read_ends_before_empty_starts().await?;
+    let ends = recent.read_lost_ends().await?;
 
     let clusters = recent.live_clusters().await.unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot check whether another cluster uses this name");
@@ -373,7 +373,7 @@ async fn summarize_repository(
     let mut states = recent.states();
     states.set_timelines(cache.archive.timelines.clone());
     let mut lost_ends = Vec::new();
-    for end in ends_before_empty_starts {
+    for end in ends {
         if let Some(loaded) = &end.loaded {
             states.insert(&loaded.manifest);
             lost_ends.push(end.candidate);

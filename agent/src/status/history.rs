@@ -26,7 +26,7 @@ pub(super) struct SnapshotHistory {
     entries: Vec<TimelineEntry>,
     /// The known snapshots. Stored separately because failures can push snapshots out of `entries`.
     known_snapshots: BTreeMap<SnapshotId, Candidate>,
-    /// The last snapshots before etcd started empty, however old they are.
+    /// The last snapshots before the latest losses, however old they are.
     lost_ends: Vec<Candidate>,
     /// The evidence about the lineages of the known snapshots and the lost ends.
     states: SnapshotStates,

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 
-use etcdr_operations::lookup::{Ambiguity, Choice, Lookup, Resolution, Unverified};
+use etcdr_operations::lookup::{Ambiguity, Choice, Lookup, NO_PUBLIC_KEY, Resolution, Unverified};
 use etcdr_operations::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 use etcdr_operations::{Error, exit_code};
 use etcdr_repository::SnapshotName;
@@ -11,7 +11,7 @@ use etcdr_schemas::{ExitCode, Message, Subcommand, SuggestedCommand, message};
 use super::rerun::CommandLine;
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};
-use crate::options::{Global, NO_PUBLIC_KEY};
+use crate::options::Global;
 use crate::{output, replicas};
 
 /// Passes the data of `name` to `work`, and prints the notices of the lookup unless the name is

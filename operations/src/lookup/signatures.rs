@@ -15,6 +15,9 @@ use futures_util::TryStreamExt as _;
 use crate::archive::{FoundPoint, Position};
 use crate::support::alternative::PinnedPoint;
 
+/// The value of `--public-key` that overrides a configured key with no key.
+pub const NO_PUBLIC_KEY: &str = "none";
+
 /// Data that a public key does not verify, although that key has signed other objects.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unverified {

@@ -207,10 +207,11 @@ impl Case<'_> {
     fn preview(self, plan: &RecoveryPlan, checks: &Checks) -> Decision {
         let Self { request, facts, assessment } = self;
         let problem = assessment.after_move;
-        // Data that cannot be evaluated has its own way forward.
+        // Data that cannot be evaluated has its own way forward, unless a key has only hidden it.
+        let is_named = request.action != Action::Recover;
         if let Some(ambiguity) = checks.ambiguity()
             && plan.objection.is_none()
-            && checks.omissions.blockers().is_none()
+            && (checks.omissions.blockers().is_none() || is_named && ambiguity.unverified.is_some())
             && facts.proposal.is_none()
         {
             return Decision::Choose(self.meanings_of_name(ambiguity));

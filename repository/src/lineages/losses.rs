@@ -17,8 +17,8 @@ use crate::newest::WINDOW;
 /// The time for which a loss is still reported although the cluster has passed the lost revision.
 pub const LOSS_WARNING_PERIOD: TimeDelta = TimeDelta::days(1);
 
-/// The number of empty starts through which a reader follows a lineage back to the lost data.
-pub const MAX_EMPTY_STARTS_IN_A_ROW: usize = 16;
+/// The number of losses through which a reader follows a lineage back to the lost data.
+pub const MAX_LOSSES_IN_A_ROW: usize = 16;
 
 /// If etcd gets its disk back within this time, what it wrote without it was only a start-up.
 const MAX_EMPTY_START: TimeDelta = TimeDelta::hours(1);

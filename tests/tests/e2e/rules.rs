@@ -22,6 +22,9 @@ const HOST_FILE: &str = "host-file";
 /// The value of the key in the running cluster before a command writes to it.
 const UNTOUCHED: &str = "untouched";
 
+/// The maximum number of printed commands to try after one refusal.
+const MAX_PRINTED_COMMANDS: usize = 6;
+
 /// One line of the table.
 #[derive(Debug, Clone, Copy)]
 struct Row {
@@ -166,19 +169,31 @@ impl Situation {
                 return Ok(());
             }
             Some(value) => return Err(format!("it wrote {value:?}, not {expected:?}: {output:?}")),
+            // A plan for a restore by hand leaves the verification to that restore.
+            None if self.is_corrupt
+                && point.is_newest()
+                && (output.code != 0 || row.output == "plan") =>
+            {
+                return Ok(());
+            }
             None if output.code == 0 => return Err(format!("it wrote nothing: {output:?}")),
-            None if self.is_corrupt && point.value == "new" => return Ok(()),
             None => {}
         }
         if !self.has_fault && (point.name != "latest" || expected == point.saved) {
             return Err(format!("it was refused without a fault: {output:?}"));
         }
 
+        // A printed command may meet a second rule, which prints a command of its own.
+        let mut commands = offered_commands(row, &output);
         let mut results = Vec::new();
-        for command in offered_commands(row, &output) {
-            let (_, written) = self.write(row, &command);
+        while !commands.is_empty() && results.len() < MAX_PRINTED_COMMANDS {
+            let command = commands.remove(0);
+            let (next, written) = self.write(row, &command);
             if written.as_deref() == Some(expected) {
                 return Ok(());
+            }
+            if next.code == 21 {
+                commands.extend(offered_commands(row, &next));
             }
             results.push((command, written));
         }
@@ -201,15 +216,15 @@ impl Situation {
                 Some(value.trim().to_owned()).filter(|value| value != UNTOUCHED)
             }
             "plan" | "snapshot" if !is_done => None,
-            "plan" => output.json()["source"]["name"].as_str().map(|name| self.value_in(name)),
+            "plan" => output.json()["source"]["name"].as_str().and_then(|name| self.value_in(name)),
             "snapshot" => {
-                let id = output.json()["id"].as_str().unwrap().to_owned();
+                let id = output.json()["manifest"]["id"].as_str().unwrap().to_owned();
                 let value = self.value_in(&id);
                 self.backup.run(&["snapshot", "hold", &id, "--release"]).assert_ok();
                 self.backup
                     .run(&["snapshot", "delete", &id, "--force", "--yes", "--warnings-ok"])
                     .assert_ok();
-                Some(value)
+                value
             }
             _ if !Path::new(&out).exists() => None,
             "files" => {
@@ -218,17 +233,22 @@ impl Situation {
             }
             _ if row.arguments.contains("--all-members") => {
                 let member = format!("{out}/a");
-                Path::new(&member).exists().then(|| self.value_in(&member))
+                if Path::new(&member).exists() {
+                    Some(self.value_in(&member).unwrap_or_default())
+                } else {
+                    None
+                }
             }
-            _ => Some(self.value_in(&out)),
+            _ => Some(self.value_in(&out).unwrap_or_default()),
         };
         (output, written)
     }
 
-    /// Returns the value of the key in a file or a pinned point, which is empty if it has none.
-    fn value_in(&self, source: &str) -> String {
+    /// Returns the value of the key in a file or a pinned point, if it can be read.
+    fn value_in(&self, source: &str) -> Option<String> {
         let get = ["snapshot", "get", source, KEY, "--public-key", "none"];
-        self.backup.run(&get).stdout_text().trim().to_owned()
+        let value = self.backup.run(&get).stdout_text().trim().to_owned();
+        if value.is_empty() { None } else { Some(value) }
     }
 
     fn check_reader(&self, row: &Row, point: &Point) -> Result<(), String> {
@@ -285,9 +305,11 @@ fn offered_commands(row: &Row, refusal: &CommandOutput) -> Vec<Vec<String>> {
     let mut commands = Vec::new();
     if row.output == "plan" && !refusal.stdout.is_empty() {
         let report: Value = refusal.json();
-        for line in report["next"].as_array().into_iter().flatten().filter_map(Value::as_str) {
+        let instructions = report["instructions"].as_array().unwrap().iter();
+        let lines = instructions.flat_map(|step| step["commands"].as_array().unwrap());
+        for line in lines.filter_map(Value::as_str) {
             let Some((_, command)) = line.split_once("etcdr recover --to ") else { continue };
-            let command = format!("recover --to {command} --dry-run");
+            let command = format!("recover --to {} --dry-run", command.replace(" --dry-run", ""));
             commands.push(
                 command.split_whitespace().map(|word| word.trim_matches('\'').to_owned()).collect(),
             );

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use etcdr_repository::lineages::evidence::break_since;
-use etcdr_repository::lineages::{ArchivedTimeline, MAX_EMPTY_STARTS_IN_A_ROW};
+use etcdr_repository::lineages::{ArchivedTimeline, MAX_LOSSES_IN_A_ROW};
 use etcdr_repository::newest::WINDOW;
 use etcdr_repository::{Candidate, Lineages, Loss};
 use etcdr_schemas::SnapshotId;
@@ -128,15 +128,15 @@ fn load_lineages(
     let timelines = archived_timelines(cache);
     let mut loaded = UncachedObjects::collect_all(needed.iter().map(|id| cache.manifest(id)))?;
 
-    // The alarm over an empty start can outlast the window, and further empty starts.
-    let mut next = manifest.last_before_empty_start();
-    for _ in 0..MAX_EMPTY_STARTS_IN_A_ROW {
+    // The alarm over an empty start can outlast the window, and further losses.
+    let mut next = manifest.last_before_loss();
+    for _ in 0..MAX_LOSSES_IN_A_ROW {
         let Some(id) = next.and_then(|id| listing.find_copy_of(&id)) else { break };
         let end = cache.manifest(&id)?;
         if id != manifest.id && needed.insert(id) {
             loaded.push(end);
         }
-        next = end.as_ref().ok().and_then(|end| end.manifest.last_before_empty_start());
+        next = end.as_ref().ok().and_then(|end| end.manifest.last_before_loss());
     }
 
     let loaded = loaded.into_iter().flatten().map(|loaded| &loaded.manifest);

@@ -1,10 +1,11 @@
 //! The options between which the operator chooses: a source, or one side of a break.
 
+use etcdr_repository::SnapshotName;
 use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{Revision, Subcommand};
 
 use super::Case;
-use crate::lookup::Ambiguity;
+use crate::lookup::{Ambiguity, NO_PUBLIC_KEY, Unverified};
 use crate::recover::plan::SourceChoiceReason;
 use crate::recover::preflight::clients::ClientImpact;
 use crate::recover::probe::split::{Holder, Side, Split};
@@ -66,7 +67,7 @@ impl Case<'_> {
         let mut points = facts.backups.offered_recovery_points();
         points.retain(|point| point.revision != Some(Revision::FIRST));
         for name in points.iter().map(|point| &point.name).chain(&facts.backups.disputed) {
-            if let Ok(name) = name.parse() {
+            if let Some(name) = parse_pinned_name(name) {
                 choices.push(self.option("Or:", Action::RestoreBackup(name), request.force));
             }
         }
@@ -79,21 +80,33 @@ impl Case<'_> {
 
     /// Returns one preview for each recovery point that a moving name could mean.
     pub(super) fn meanings_of_name(self, ambiguity: &Ambiguity) -> Vec<Step> {
-        let Ambiguity { name, chosen, alternatives, .. } = ambiguity;
+        let Ambiguity { name, chosen, alternatives, unverified, .. } = ambiguity;
         let causes = ambiguity.causes();
         let mut choices = vec![Step::text(format!("Choose what `{name}` means: {causes}."))];
         for Alternative { point, kind } in alternatives {
-            choices.extend(self.preview_of(kind.label(), point));
+            choices.extend(self.preview_of(kind.label(), point, None));
         }
-        choices.extend(self.preview_of(&format!("what `{name}` resolves to"), chosen));
+        choices.extend(self.preview_of(&format!("what `{name}` resolves to"), chosen, None));
+        if let Some(Unverified { chosen: point, key_file: None, .. }) = unverified {
+            let label = "the unverified data, if you know who stored it";
+            choices.extend(self.preview_of(label, point, Some(NO_PUBLIC_KEY)));
+        }
         choices
     }
 
-    fn preview_of(self, label: &str, point: &PinnedPoint) -> Option<Step> {
-        let action = Action::RestoreBackup(point.name.parse().ok()?);
+    fn preview_of(
+        self,
+        label: &str,
+        point: &PinnedPoint,
+        public_key: Option<&str>,
+    ) -> Option<Step> {
+        let action = Action::RestoreBackup(parse_pinned_name(&point.name)?);
         let mut preview = self.request.follow_up_with_move(action).forced(self.request.force);
         if let Some(repository) = &point.repository {
             preview.set_global_flag("--repository", repository.clone());
+        }
+        if let Some(key) = public_key {
+            preview.set_global_flag("--public-key", key.to_owned());
         }
         let why = format!("For {label} (revision {}), start with this preview:", point.revision);
         Some(Step::recover(Place::Option, why, preview))
@@ -243,6 +256,11 @@ impl Case<'_> {
     pub(super) fn option(self, why: &str, action: Action, force: bool) -> Step {
         Step::recover(Place::Option, why, self.request.follow_up_with_move(action).forced(force))
     }
+}
+
+/// Parses a name that has no time, and may be that of an external file.
+fn parse_pinned_name(name: &str) -> Option<SnapshotName> {
+    SnapshotName::parse_with_file_names(name, |_| Err(String::new())).ok()
 }
 
 fn describe_loss(side: &Side) -> String {
