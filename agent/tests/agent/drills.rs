@@ -295,16 +295,15 @@ fn period_page_names_the_gaps_and_escapes_the_reports() {
     passed["recovery_seconds"] = 41.into();
     passed["data_loss_seconds"] = 120.into();
     passed["unprotected"] = json!({"from": "2026-11-19T02:00:00Z", "to": "2026-11-19T23:00:00Z"});
-    let mut warned = day(1, "unverified", "not_checked");
     let warning =
         |name| json!({"name": name, "outcome": "warning", "expected": "", "found": "a<b"});
-    warned["drills"][0]["warnings"] = json!([warning("first"), warning("second")]);
+    passed["drills"][0]["warnings"] = json!([warning("first"), warning("second")]);
     let period = json!({
         "cluster": "prod", "repository": hostile, "at": noon(), "result": "unknown",
         "from": "2026-11-19", "to": "2026-11-23", "drill_keys": [], "audit_keys": [],
         "days": [
             passed, day(4, "no_drill", ""), day(3, "no_drill", ""), day(2, "unknown", "invalid"),
-            warned,
+            day(1, "unverified", "not_checked"),
         ],
         "audits": [{"audit": "20261120T010000Z-00000001", "result": "unknown",
             "signature": "unsigned", "problem": hostile}],
