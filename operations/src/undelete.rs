@@ -49,10 +49,10 @@ mod undo;
 mod write;
 
 pub use adjustments::Adjustments;
-pub use choice::{Choice, ChosenPoint, DeletionSearch};
+pub use choice::{Choice, ChosenObjects, ChosenPoint, DeletionSearch};
 pub use findings::Ambiguity;
 pub use identity::SourceIdentity;
-pub use loss::Candidate;
+pub use loss::{Candidate, Pin};
 pub use options::Options;
 pub use plan::{PendingWrite, Plan};
 pub use receipt::{UndoTools, group_by_kind};
@@ -91,7 +91,7 @@ pub struct Objects {
 
 impl Objects {
     /// Adds the objects of another recovery point. A requested object replaces a dependency.
-    pub fn merge(&mut self, other: Self) {
+    fn merge(&mut self, other: Self) {
         let is_requested =
             |object: &SavedObject| object.inclusion_reason != InclusionReason::Dependency;
         let requested: HashSet<_> =

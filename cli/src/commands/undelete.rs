@@ -163,9 +163,9 @@ pub(super) struct Args {
 
     /// Write into a cluster that is unrelated to the backup
     ///
-    /// A cluster is unrelated unless it shares its ID, a record or the UID of `kube-system` with the
-    /// backup. It is also unrelated if that UID differs, or if its history lacks the oldest key that
-    /// etcdr has sampled from the backup, as after a restart without its data.
+    /// A cluster is unrelated unless it shares its ID, a record or the UID of `kube-system` with
+    /// the backup. It is also unrelated if that UID differs, or if its history lacks the oldest key
+    /// that etcdr has sampled from the backup, as after a restart without its data.
     #[arg(long, conflicts_with_all = ["to", "undo"])]
     allow_other_cluster: bool,
 

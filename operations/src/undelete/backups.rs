@@ -14,6 +14,7 @@ use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{Diagnose as _, ExitCode, NoProgress, Progress, Revision, SnapshotId};
 
 use super::loss::Point;
+use super::max_object_bytes;
 use super::reads::get_each_key;
 use super::states::{KeyStates, PointStates, read_facts, read_states};
 use crate::Error;
@@ -168,7 +169,8 @@ impl<'a> Backups<'a> {
 
     async fn read(&self, keyspace: Keyspace) -> Result<PointStates, Error> {
         let selector = self.selector.clone();
-        let keyspace = keyspace.with_encryption(self.encryption).with_memory_limit(usize::MAX);
+        let keyspace =
+            keyspace.with_encryption(self.encryption).with_memory_limit(max_object_bytes());
         keyspace.read(move |reader| read_states(reader, &selector)).await
     }
 

@@ -3,14 +3,16 @@
 use etcdr_node::Client;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::units::format_point_time;
-use etcdr_schemas::{Notice, NoticeKind};
+use etcdr_schemas::{ExitCode, Notice, NoticeKind};
 
+use super::Objects;
 use super::adjustments::Adjustments;
 use super::backups::{Backups, MAX_POINTS_READ};
 use super::findings::{Ambiguity, Findings};
-use super::loss::{Candidate, Loss, TIME_FORMAT};
+use super::loss::{Candidate, Loss, Pin, TIME_FORMAT};
 use super::names::NameGroup;
 use super::search::{Archive, find_losses};
+use super::source::ReadObjects;
 use crate::Error;
 use crate::archive::Finder;
 use crate::archive::reading::incidents::RemovalHistory;
@@ -44,7 +46,7 @@ pub struct Choice {
     /// none if no backup has the objects.
     pub points: Vec<ChosenPoint>,
     /// The value of [`DeletionSearch::incident`] that repeats this choice, if there is one.
-    pub incident: Option<String>,
+    incident: Option<String>,
     /// The reasons for the choice. A warning means that another backup may be the right one.
     pub notices: Vec<Notice>,
     /// The reason why the user must confirm the choice before anything is written.
@@ -64,6 +66,17 @@ pub struct ChosenPoint {
     pub selector: Selector,
     /// The differences between the point and the incident.
     pub adjustments: Adjustments,
+}
+
+/// The objects of all points of a [`Choice`].
+#[derive(Debug)]
+pub struct ChosenObjects {
+    /// The objects.
+    pub objects: Objects,
+    /// The exit code if nothing else goes wrong.
+    pub exit_code: ExitCode,
+    /// The arguments that select the same objects again, unless those come from several points.
+    pub pin: Option<Pin>,
 }
 
 impl DeletionSearch<'_> {
@@ -123,6 +136,41 @@ impl DeletionSearch<'_> {
 }
 
 impl Choice {
+    /// Reads the objects from the chosen points, or else from `fallback`. `read_point` also returns
+    /// the exit code of its lookup, and `exit_code` is that of the search.
+    ///
+    /// # Errors
+    /// Returns the first error of `read_point`.
+    pub async fn read<E>(
+        &mut self,
+        fallback: ChosenPoint,
+        mut exit_code: ExitCode,
+        read_point: impl AsyncFn(ChosenPoint) -> Result<(ReadObjects, ExitCode), E>,
+    ) -> Result<ChosenObjects, E> {
+        let mut points = std::mem::take(&mut self.points).into_iter();
+        let (first, code) = read_point(points.next().unwrap_or(fallback)).await?;
+        let mut codes = vec![code];
+        let mut pin = match &self.incident {
+            Some(incident) if first.is_adjusted => Some(Pin::Incident(incident.clone())),
+            _ => Some(Pin::Point(first.objects.from.clone())),
+        };
+
+        let mut objects = first.objects;
+        for point in points {
+            let (read, code) = read_point(point).await?;
+            objects.merge(read.objects);
+            codes.push(code);
+            pin = None;
+        }
+
+        for code in codes {
+            if code != ExitCode::Done && exit_code != ExitCode::Damaged {
+                exit_code = code;
+            }
+        }
+        Ok(ChosenObjects { objects, exit_code, pin })
+    }
+
     fn explain(&mut self, point: &str, reason: &str) {
         self.notices.push(NoticeKind::UndeleteResolved.with(format!("using {point}, {reason}")));
     }
@@ -197,8 +245,7 @@ impl Choice {
             && let Some((newest, _)) = findings.newest_backup
         {
             let description = "an unknown time".to_owned();
-            let point = newest.to_string();
-            self.candidates.push(Candidate { description, point, is_incident: false });
+            self.candidates.push(Candidate { description, pin: Pin::Point(newest.to_string()) });
         }
     }
 

@@ -92,10 +92,17 @@ pub(super) enum Point {
 pub struct Candidate {
     /// The time of the deletion, and what it has left missing.
     pub description: String,
-    /// The pinned name of the recovery point before it.
-    pub point: String,
-    /// Whether the point is a value for [`super::DeletionSearch::incident`].
-    pub is_incident: bool,
+    /// The arguments that choose it.
+    pub pin: Pin,
+}
+
+/// The pinned name of a recovery point, and the way in which a command must use it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Pin {
+    /// The objects are restored as this point has them.
+    Point(String),
+    /// Only the incident that follows this point is undone.
+    Incident(String),
 }
 
 impl Point {
@@ -235,11 +242,11 @@ impl Loss {
 
         let Some(deletion) = self.archived() else {
             let description = format!("after {time}: {objects}");
-            return vec![Candidate { description, point, is_incident: false }];
+            return vec![Candidate { description, pin: Pin::Point(point) }];
         };
         let description = format!("{time}: {objects}");
-        let is_incident = !deletion.is_start_unknown;
-        let mut candidates = vec![Candidate { description, point, is_incident }];
+        let pin = if deletion.is_start_unknown { Pin::Point(point) } else { Pin::Incident(point) };
+        let mut candidates = vec![Candidate { description, pin }];
         if deletion.may_be_several {
             candidates.extend(deletion.endings(&self.missing));
         }
@@ -302,8 +309,7 @@ impl ArchivedDeletion {
                 let objects = describe_keys(Some(key), requests.len() - index);
                 endings.push(Candidate {
                     description: format!("{}: {objects}", request.at.format(TIME_FORMAT)),
-                    point: Point::before(request).to_string(),
-                    is_incident: false,
+                    pin: Pin::Point(Point::before(request).to_string()),
                 });
             }
         }

@@ -172,11 +172,13 @@ fn custom_kinds_and_labels_select_the_same_objects_in_each_command() {
     assert_eq!(values(&["diff", &from, "ms", "web", "-n", "shop"], "objects", "key"), web[..1]);
     assert_eq!(values(&["diff", &from, "-A", "-l", "app=web"], "objects", "key"), web);
     assert_eq!(values(&["snapshot", "get", &from, "-A", "-l", "app=web"], "keys", "key"), web);
+
+    // An encrypted object may have the labels, so it is shown. One without metadata has none.
+    let encrypted = "/registry/secrets/shop/sealed";
+    cluster.put(encrypted, "k8s:enc:kms:v2:vault:x");
+    wait_for_archive(&cluster, &agents);
     let history = values(&["stream", "history", "-A", "-l", "app=web"], "changes", "key");
-    let mut expected = [web, web].concat();
-    // An object without any metadata may be encrypted, so it is shown.
-    expected.splice(..0, [DEFINITION_KEY, "/registry/namespaces/shop"]);
-    assert_eq!(history, expected);
+    assert_eq!(history, [&web[..], &web, &[encrypted]].concat());
 
     backup.run(&["undelete", "-A", "-l", "app=web", "--yes", "--watch=0s"]).assert_ok();
     let live = cluster.ctl(&["get", "/registry/", "--prefix", "--keys-only"]);

@@ -7,7 +7,8 @@ use etcdr_operations::lookup::Reference;
 use etcdr_operations::lookup::keyspace::Keyspace;
 use etcdr_operations::support::at_rest::EncryptionConfig;
 use etcdr_operations::undelete::{
-    self, Adjustments, Ambiguity, Choice, ChosenPoint, DeletionSearch, Objects, ReadObjects,
+    self, Adjustments, Ambiguity, Choice, ChosenObjects, ChosenPoint, DeletionSearch, Objects, Pin,
+    ReadObjects,
 };
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::Selector;
@@ -59,9 +60,10 @@ impl ObjectsToRestore {
     pub(super) fn incidents(&self) -> Vec<IncidentChoice> {
         let mut incidents = Vec::new();
         for (candidate, command) in &self.candidates {
+            let (Pin::Point(point) | Pin::Incident(point)) = &candidate.pin;
             incidents.push(IncidentChoice {
                 description: candidate.description.clone(),
-                from: candidate.point.clone(),
+                from: point.clone(),
                 command: command.clone().with_flag("--yes").into_command().to_string(),
             });
         }
@@ -130,7 +132,7 @@ pub(super) async fn read_objects_to_restore(
     };
     let selector = flags.to_key_selector()?;
 
-    let (choice, mut exit_code) = match named_source {
+    let (mut choice, exit_code) = match named_source {
         Some(_) if args.incident.is_some() => {
             let what = "--incident cannot be combined with a recovery point";
             return Err(CliError::usage(what, "Remove one of them.").into());
@@ -140,64 +142,43 @@ pub(super) async fn read_objects_to_restore(
             .await
             .map_err(|failure| flags.explain_ambiguous_name(failure))?,
     };
-    let Choice { mut points, incident, ambiguity, candidates, .. } = choice;
-    if points.is_empty() {
-        // The lookup in the latest snapshot reports the missing objects and similar names.
-        let name = named_source.unwrap_or("latest").to_owned();
-        points.push(ChosenPoint { name, selector, adjustments: Adjustments::default() });
-    }
 
-    let has_one_point = points.len() == 1;
-    let mut all: Option<Objects> = None;
-    let mut repeatable_command = None;
-    for point in points {
-        let is_moving = named_source.is_none() || is_moving_name(&point.name);
-        let mut command = CommandLine::current();
-        if named_source.is_some() {
-            command = command.without_first_argument();
-        }
-        let (read, code, notices) = read_point(args, global, point, encryption, &command)
-            .await
-            .map_err(|failure| flags.explain_ambiguous_name(failure))?;
-        if code != ExitCode::Done && exit_code != ExitCode::Damaged {
-            exit_code = code;
-        }
-
-        let at_point = pin_to_point(command.clone(), &read.objects.from);
-        if args.yes && is_moving && notices.iter().any(|it| it.is(NoticeKind::SnapshotUnverified)) {
-            return Err(unverified_source_error(at_point).into());
-        }
-        if has_one_point {
-            repeatable_command = Some(match &incident {
-                Some(incident) if read.is_adjusted => pin_to_incident(command, incident),
-                _ => at_point,
-            });
-        }
-        match &mut all {
-            Some(all) => all.merge(read.objects),
-            None => all = Some(read.objects),
-        }
+    let mut command = CommandLine::current();
+    if named_source.is_some() {
+        command = command.without_first_argument();
     }
+    // Without a deletion, the lookup in the latest snapshot reports the missing objects.
+    let name = named_source.unwrap_or("latest").to_owned();
+    let fallback = ChosenPoint { name, selector, adjustments: Adjustments::default() };
+    let read = async |point| {
+        let is_named = named_source.is_some();
+        read_point(args, global, point, is_named, encryption, &command).await
+    };
+    let ChosenObjects { objects, exit_code, pin } = choice
+        .read(fallback, exit_code, read)
+        .await
+        .map_err(|failure| flags.explain_ambiguous_name(failure))?;
 
-    let mut commands = Vec::new();
-    for candidate in candidates {
-        let pin = if candidate.is_incident { pin_to_incident } else { pin_to_point };
-        let command = pin(CommandLine::current(), &candidate.point);
-        commands.push((candidate, command));
+    let mut candidates = Vec::new();
+    for candidate in choice.candidates {
+        let command = pinned(&command, &candidate.pin);
+        candidates.push((candidate, command));
     }
-    let objects = all.unwrap_or_default();
-    Ok(ObjectsToRestore { objects, exit_code, repeatable_command, ambiguity, candidates: commands })
+    let repeatable_command = pin.map(|pin| pinned(&command, &pin));
+    let ambiguity = choice.ambiguity;
+    Ok(ObjectsToRestore { objects, exit_code, repeatable_command, ambiguity, candidates })
 }
 
-/// Reads the objects from one recovery point. Also returns the exit code and notices of its lookup.
+/// Reads the objects from one recovery point. Also returns the exit code of its lookup.
 /// `command` is the user's command line without a recovery point.
 async fn read_point(
     args: &Args,
     global: &Global,
     ChosenPoint { name, selector, adjustments }: ChosenPoint,
+    is_named: bool,
     encryption: &EncryptionConfig,
     command: &CommandLine,
-) -> Result<(ReadObjects, ExitCode, Vec<Notice>)> {
+) -> Result<(ReadObjects, ExitCode)> {
     let (keyspace, code, notices) =
         objects::open_backup_keyspace(global, &name, args.point, command).await?;
     let read = undelete::read_objects(
@@ -220,7 +201,16 @@ async fn read_point(
     if read.objects.all.is_empty() {
         return Err(objects::no_matching_keys_error(&name, &read.matches, &[]).into());
     }
-    Ok((read, code, notices))
+
+    let is_moving = !is_named || is_moving_name(&name);
+    if args.yes
+        && is_moving
+        && notices.iter().any(|notice| notice.is(NoticeKind::SnapshotUnverified))
+    {
+        let pin = Pin::Point(keyspace.label.clone());
+        return Err(unverified_source_error(pinned(command, &pin)).into());
+    }
+    Ok((read, code))
 }
 
 async fn corrupt_source_error(
@@ -231,7 +221,7 @@ async fn corrupt_source_error(
 ) -> CliError {
     let mut next = message!["Use an intact copy of the backup if there is one. "];
     if let Ok(Some(earlier)) = keyspace.earlier_snapshot().await {
-        let command = pin_to_point(command.clone(), &earlier.to_string()).into_command();
+        let command = pinned(command, &Pin::Point(earlier.to_string())).into_command();
         next = message![next, "To restore the older values of the snapshot before, run ", command];
         next = message![next, ". "];
     }
@@ -254,12 +244,15 @@ fn is_moving_name(name: &str) -> bool {
     name.is_ok_and(|name| name.is_now() || name.is_latest() || name.time().is_some())
 }
 
-fn pin_to_point(command: CommandLine, point: &str) -> CommandLine {
-    command.without_option(INCIDENT_FLAG).with_first_argument(point)
-}
-
-fn pin_to_incident(command: CommandLine, point: &str) -> CommandLine {
-    pin_to_point(command, point).with_first_argument(INCIDENT_FLAG)
+/// Adds `pin` to a command line that has no recovery point.
+fn pinned(command: &CommandLine, pin: &Pin) -> CommandLine {
+    let command = command.clone().without_option(INCIDENT_FLAG);
+    match pin {
+        Pin::Point(point) => command.with_first_argument(point),
+        Pin::Incident(point) => {
+            command.with_first_argument(point).with_first_argument(INCIDENT_FLAG)
+        }
+    }
 }
 
 fn unverified_source_error(pinned: CommandLine) -> CliError {

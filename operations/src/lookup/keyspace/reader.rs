@@ -289,7 +289,10 @@ impl<'k> Reader<'k> {
             selected.apply(change);
         }
 
-        let lacks_definitions = has_objects && selector.needs_definitions();
+        // Only a scan finds the CRDs that could make a name ambiguous. A name that belongs to a
+        // deleted object selects nothing in any case.
+        let is_deleted = selected.keys.is_empty() && !selected.deletions.is_empty();
+        let lacks_definitions = has_objects && selector.needs_definitions() && !is_deleted;
         if selected.has_all_literal_keys() || is_exhaustive && !lacks_definitions {
             return Some(selected);
         }

@@ -24,6 +24,11 @@ fn corrupt_snapshot(backup: &BackupFixture, id: &str) {
     corrupt(backup, &keys.find(|key| key.contains("/images/") && key.contains(id)).unwrap());
 }
 
+/// Runs an undelete whose refusal lists its commands as data.
+fn refused(backup: &BackupFixture, selection: &str) -> CommandOutput {
+    undelete(backup, &format!("{selection} -o json"))
+}
+
 fn run_first_suggestion(backup: &BackupFixture, refusal: &CommandOutput) -> CommandOutput {
     let command = refusal.suggested_commands().remove(0);
     backup.run(&command.iter().map(String::as_str).collect::<Vec<_>>())
@@ -51,7 +56,7 @@ fn older_value_is_written_only_by_the_printed_command() {
     corrupt_snapshot(&backup, &ids[2]);
     for selection in ["/app/password", "/app/ --prefix"] {
         delete(&cluster, "/app/");
-        let refusal = undelete(&backup, selection).assert_code(21).assert_stderr(&ids[2]);
+        let refusal = refused(&backup, selection).assert_code(21).assert_stderr(&ids[2]);
         assert_eq!(get_value(&cluster, "/app/password"), "", "{selection}");
         run_first_suggestion(&backup, &refusal).assert_ok();
         assert_eq!(get_value(&cluster, "/app/password"), "old", "{selection}");
@@ -128,7 +133,7 @@ fn corrupt_part_of_a_snapshot_affects_only_the_keys_that_it_may_have() {
     for (selection, code) in [("/hit/13", 21), ("latest /hit/13", 20), ("latest /hit --prefix", 20)]
     {
         delete(&cluster, "/hit/");
-        let refusal = undelete(&backup, selection).assert_code(code);
+        let refusal = refused(&backup, selection).assert_code(code);
         assert_eq!(get_value(&cluster, "/hit/13"), "", "{selection}");
         run_first_suggestion(&backup, &refusal).assert_ok();
         assert_eq!(get_value(&cluster, "/hit/13"), "old", "{selection}");
