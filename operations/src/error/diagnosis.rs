@@ -44,7 +44,9 @@ impl Error {
             OperationKind::Rotate => ROTATION_RESUMABLE,
         };
         match self {
-            Self::Repository(RepositoryError::CommitUnsure { .. }) => self.diagnosis(),
+            Self::Repository(
+                RepositoryError::CommitUnsure { .. } | RepositoryError::UnsignedDeletion { .. },
+            ) => self.diagnosis(),
             // The usual advice is to prune, which needs the same space as the failed deletion.
             _ if work == OperationKind::Delete && self.is_storage_full() => {
                 self.diagnosis().with_safe(safe).with_advice(message![

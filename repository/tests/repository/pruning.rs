@@ -287,8 +287,8 @@ async fn deleted_snapshot_is_recoverable_during_the_grace_period() {
         let inventory = repository.inventory(&cluster()).await.unwrap();
         let dry_run_options = SweepOptions { dry_run: true, ..with_grace(NO_GRACE) };
         let planned = repository.sweep(&cluster(), &inventory, dry_run_options).await.unwrap();
-        // The deletion log page for the recovered snapshot is removed too.
-        assert_eq!(planned.gone.0, 7, "{planned:?}");
+        // The deletion log page for the recovered snapshot is removed too, with its signature.
+        assert_eq!(planned.gone.0, 8, "{planned:?}");
         let swept = repository.sweep(&cluster(), &inventory, with_grace(NO_GRACE)).await.unwrap();
         assert_eq!(swept.gone, planned.gone);
 

@@ -8,6 +8,9 @@ use object_store::memory::InMemory;
 use crate::support::fault::{FailureMode, Fault, FaultStore};
 use crate::support::{AgeKeys, init_test_repository, test_retry_policy, time_at_hour};
 
+/// More requests than a change makes.
+const MAX_REQUESTS: u64 = 40;
+
 /// Each round continues with what the last interruption has left.
 #[tokio::test(flavor = "multi_thread")]
 async fn interrupted_changes_leave_a_valid_signature() {
@@ -17,7 +20,7 @@ async fn interrupted_changes_leave_a_valid_signature() {
     repository.sign_info(&signer, time_at_hour(0)).await.unwrap();
 
     let mut unfinished_changes = 0;
-    for from in (0..10).chain((0..10).rev()) {
+    for from in (0..=MAX_REQUESTS).chain((0..MAX_REQUESTS).rev()) {
         let recipients = AgeKeys::new().recipients;
         store.set_fault(Some(Fault { from, to: u64::MAX, mode: FailureMode::PermissionDenied }));
         let result =
@@ -32,7 +35,7 @@ async fn interrupted_changes_leave_a_valid_signature() {
 
         let is_changed = repository.info().recipients == recipients.texts();
         assert!(is_changed || result.is_err(), "from {from}");
-        assert!(result.is_ok() || from < 9, "the faults do not reach the last request");
+        assert!(result.is_ok() || from < MAX_REQUESTS, "the faults do not reach the last request");
         unfinished_changes += u32::from(is_changed && result.is_err());
     }
     assert!(unfinished_changes > 0);
