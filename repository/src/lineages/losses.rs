@@ -25,6 +25,7 @@ const MAX_EMPTY_START: TimeDelta = TimeDelta::hours(1);
 
 /// A break that may have lost data, with the last snapshot that contains that data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct Loss {
     /// The break.
     pub origin: Break,
@@ -42,6 +43,9 @@ pub struct Loss {
     /// stays until a cluster that started empty has had half as many keys without a lease as it
     /// lost. An operator can end it at any time.
     pub is_active: bool,
+    /// Whether the cluster may have started empty and has not filled up, so that the alarm does not
+    /// expire.
+    pub is_still_empty: bool,
     /// Whether the cluster is proved to lack data of the other side. Otherwise, only the break is.
     pub is_proved: bool,
 }
@@ -118,6 +122,7 @@ impl Lineages {
                 cluster_id: ended.tip().candidate.cluster_id,
                 is_behind: is_recent && id.revision() < last.revision() && !is_accepted,
                 is_active: is_active && !is_accepted,
+                is_still_empty: !later.is_empty() && is_still_empty(ended, &later),
                 is_proved,
             })
         };
@@ -272,7 +277,16 @@ impl Lineages {
         let is_behind = live.revision < last.revision();
         let (last_change, cluster_id) = (run.last_change(), state.cluster_id);
         let (is_active, is_proved) = (true, is_behind || origin.kind == BreakKind::Reset);
-        let loss = Loss { origin, last, last_change, cluster_id, is_behind, is_active, is_proved };
+        let loss = Loss {
+            origin,
+            last,
+            last_change,
+            cluster_id,
+            is_behind,
+            is_active,
+            is_still_empty: false,
+            is_proved,
+        };
         origin.kind.is_loss().then_some(loss)
     }
 
@@ -368,7 +382,7 @@ fn is_still_empty(ended: &Run, later: &[&Run]) -> bool {
     let mut has_started_empty = false;
     let mut most_keys = None;
     for run in later {
-        has_started_empty |= run.origin.is_some_and(|origin| origin.kind == BreakKind::Reset);
+        has_started_empty |= run.origin.as_ref().is_some_and(may_be_empty_start);
         for record in run.members.iter().filter_map(|member| member.state.record()) {
             most_keys = most_keys.max(record.most_unleased_keys);
         }
@@ -379,6 +393,13 @@ fn is_still_empty(ended: &Run, later: &[&Run]) -> bool {
         (Some(most), Some(lost)) => has_started_empty && most.saturating_mul(2) < lost,
         _ => false,
     }
+}
+
+/// Returns `true` unless the cluster is known to have kept some data at this break. After a first
+/// write, an empty start often looks like a rollback.
+fn may_be_empty_start(origin: &Break) -> bool {
+    let shares_nothing = origin.shared_until <= Some(Revision::FIRST) && !is_bumped(origin);
+    origin.kind == BreakKind::Reset || origin.kind == BreakKind::Rollback && shares_nothing
 }
 
 fn count_snapshots(runs: &[&Run]) -> u64 {
@@ -407,7 +428,7 @@ impl Loss {
     /// Returns the way to end an alarm that may never expire.
     #[must_use]
     pub fn acceptance_advice(&self) -> Option<Message> {
-        if !self.is_active || self.origin.kind != BreakKind::Reset {
+        if !self.is_active || !self.is_still_empty {
             return None;
         }
         let command = Subcommand::RepositoryAccept.args(["--loss"]).value(self.last);

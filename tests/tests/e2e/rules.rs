@@ -144,6 +144,7 @@ impl Situation {
             arguments = format!("--file {arguments}");
         }
         let arguments = arguments.replace("KEY", KEY).replace("OUT", &self.backup.path("out"));
+        let arguments = arguments.replace("REPLICA", &self.backup.path("replica"));
         let mut words: Vec<_> = row.command.split(' ').map(str::to_owned).collect();
         words.extend(arguments.split(' ').map(|word| word.replace("POINT", &point.name)));
         words

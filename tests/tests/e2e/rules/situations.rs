@@ -27,6 +27,8 @@ fn start(members: usize) -> (BackupFixture, Cluster) {
     backup.set_env("SYSTEMD_OFFLINE", "1");
     let config = json!({"files": [backup.path(HOST_FILE)]});
     fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
+    let replica = format!("file://{}", backup.path("replica"));
+    backup.run(&["init", "--repository", &replica, "--recipient", &backup.recipient()]).assert_ok();
     for number in 1..10 {
         cluster.put(&format!("/other/{number}"), "data");
     }
@@ -170,7 +172,6 @@ fn emptied_cluster_has_been_saved_for_days_until_the_loss_is_accepted() {
     assert!(!status["warnings"].to_string().contains("revision.went_back"), "{status}");
 
     let replica = format!("file://{}", backup.path("replica"));
-    backup.run(&["init", "--repository", &replica, "--recipient", &backup.recipient()]).assert_ok();
     backup.run(&["copy", "--all", "--to", &replica]).assert_ok();
     backup.run(&["restore", "now", "--repository", &replica, "--data-dir", "copied"]).assert_ok();
 
