@@ -14,6 +14,7 @@ use chrono::{
 use clap::builder::ValueParser;
 use clap::{Arg, Command, value_parser};
 use etcdr_repository::{Error, SnapshotName, names};
+use etcdr_schemas::config::{AmbiguousPeriod, Period};
 use etcdr_schemas::units::{LocalTimeMapping, Span, Zone};
 use etcdr_schemas::{Notice, NoticeKind};
 
@@ -60,6 +61,12 @@ pub(crate) fn parse_time(text: &str) -> Result<DateTime<Utc>, String> {
 
 /// Parses a day in UTC, such as `2026-10-01` or `30d`.
 pub(crate) fn parse_utc_day(text: &str) -> Result<NaiveDate, String> {
+    if let Ok(period) = text.parse::<Period>()
+        && let Some(AmbiguousPeriod { meanings: [longer, _], .. }) = period.ambiguity()
+    {
+        return Err(format!("{text} is ambiguous: for {}, write {}", longer.unit, longer.spelling));
+    }
+
     let instant = resolve_time(text, context::now(), &InputTimeZone::Offset(Utc.fix()));
     let hint = "expected a day such as 2026-10-01, or 30d (ago)";
     instant.map(|instant| instant.date_naive()).map_err(|_| hint.to_owned())
@@ -289,6 +296,12 @@ mod tests {
         let zone = InputTimeZone::Named("Europe/Berlin".parse().unwrap());
         let instant = resolve_time(text, format!("2026-{now}:00Z").parse().unwrap(), &zone)?;
         Ok(instant.format("%m-%dT%H:%M:%S%.f").to_string())
+    }
+
+    #[test]
+    fn day_is_not_counted_back_in_a_unit_that_may_be_months() {
+        assert!(parse_utc_day("3m").is_err());
+        assert!(parse_utc_day("3mo").is_ok() && parse_utc_day("2026-10-01").is_ok());
     }
 
     #[test]
