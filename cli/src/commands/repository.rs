@@ -89,7 +89,8 @@ pub(super) struct AcceptArgs {
     ///
     /// `verify` and `audit` warn about such deletions, because an attacker could have made them.
     /// The signatures are stored in the repository, so run this on one host only.
-    #[arg(long, conflicts_with_all = ["recipient", "no_encryption", "repository_id", "missing", "loss"])]
+    #[arg(long)]
+    #[arg(conflicts_with_all = ["recipient", "no_encryption", "repository_id", "missing", "loss"])]
     deletions: bool,
 
     /// Sign the deletions instead of only listing them

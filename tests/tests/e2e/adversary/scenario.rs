@@ -272,8 +272,11 @@ impl Host<'_> {
         command.current_dir(&self.home).env("ETCDR_REPOSITORY", file_url(&self.root));
         command.env("ETCDR_IDENTITY", key_path("identity.txt"));
         command.env("ETCDCTL_ENDPOINTS", self.scenario.cluster.endpoint());
-        if self.profile.has_keys {
+        // A prune needs the signing key, which alone verifies nothing.
+        if self.profile.has_keys || args.first() == Some(&"prune") {
             command.env("ETCDR_SIGNING_KEY", key_path("signing.key"));
+        }
+        if self.profile.has_keys {
             command.env("ETCDR_PUBLIC_KEY", key_path("signing.pub"));
         }
         command
