@@ -88,7 +88,7 @@ pub struct ExportedFiles {
     pub saved: Option<(FilesArchive, Vec<HostFile>)>,
 }
 
-/// Writes the chosen data as a plain snapshot file, and returns the revision too if it is a point in
+/// Writes the chosen data as a plain snapshot file, and also returns the revision of a point in
 /// time. Such a point must have been built at the path of `destination`, if that has one.
 ///
 /// # Errors

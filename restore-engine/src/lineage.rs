@@ -126,7 +126,7 @@ pub(crate) struct RangeSums {
 }
 
 impl RangeSums {
-    /// Creates empty sums for a database of `pages` whose revision is `expected` or slightly higher.
+    /// Creates empty sums for a database of `pages` at revision `expected` or slightly higher.
     pub(crate) fn new(expected: Revision, wanted: &[RecordRange], pages: u64) -> Self {
         let distances = |factor: i64| {
             std::iter::successors(Some(16_i64), move |distance| distance.checked_mul(factor))

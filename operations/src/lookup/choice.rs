@@ -1,4 +1,4 @@
-//! Hands out the data that will be restored, exported or written back, once its name is beyond doubt.
+//! Hands out the data that will be restored, exported or written back, if its name is clear.
 //!
 //! `now`, `latest` and `@TIME` leave the choice to etcdr. If other restorable data may be what the
 //! operator wants, the command stops and offers each under a pinned name, which needs no further
@@ -289,7 +289,7 @@ impl Meanings {
             && let Some(newest) = Box::pin(query.find_without_key(finder)).await
             && self.chosen.as_ref().is_some_and(|chosen| chosen.name != newest.name)
         {
-            // The configured key may be stale, and must not hide newer data any more than a found one.
+            // The configured key may be stale too, and must not hide newer data.
             let name = &untrusted.entry.name;
             self.unverified = Some(Unverified {
                 cause: format!("the configured public key does not verify the newer backup {name}"),

@@ -222,7 +222,7 @@ impl OldCluster {
         found
     }
 
-    /// Returns `true` if the restored member may start in the place of a member that `status` lists.
+    /// Returns `true` if the restored member may start in place of a member that `status` lists.
     fn would_split(&self, status: &MemberStatus, responses: &[Response]) -> bool {
         let takes_address = self.members.iter().any(|member| self.is_taken(&member.peer_urls));
         // A cluster of one member stops before the restored member can use its directory.

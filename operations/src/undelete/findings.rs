@@ -202,7 +202,7 @@ mod tests {
         const CRD: &str = "30 mark apiextensions.k8s.io/customresourcedefinitions/mice.a.io;
             31 delete a.io/mice/a/m";
         const VOLUME: &str = "29 bind persistentvolumes/v c; 30 delete persistentvolumes/v";
-        // The earlier deletion, the last one, the selected namespace, and whether the user is asked.
+        // The earlier deletion, the last one, the namespace, and whether the user is asked.
         let cases = [
             ("configmaps/a/c", RELEASE, Some("a"), true),
             ("configmaps/b/c", RELEASE, Some("a"), false),
