@@ -293,7 +293,7 @@ fn cases() -> Vec<Case> {
                 ("t65", "33 of 7-1: 33 + 0, next 70"),
                 ("t71", "35 of 7-1: 33 + 1, at 71, next 72"),
             ],
-            155,
+            157,
         ),
         case(
             "set back by etcd's restore, and only saved",

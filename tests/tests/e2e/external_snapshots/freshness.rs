@@ -68,7 +68,8 @@ fn status_and_audit_report_each_kind_of_stale_backup() {
         (
             "back-earlier",
             &[("e-@", new, 2), ("e-@", old, 1), ("e-@", old, 0)],
-            &["stale", "revision.went_back"],
+            // The file with the newest data is also too old.
+            &["stale", "stale", "revision.went_back"],
             3,
         ),
         (

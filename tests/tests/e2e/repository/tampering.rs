@@ -342,7 +342,7 @@ fn recreated_repository_is_accepted_by_its_id_and_loses_no_snapshots() {
 }
 
 #[test]
-fn forged_manifests_with_future_times_or_huge_revisions_have_no_effect() {
+fn forged_manifests_with_future_times_or_huge_revisions_are_never_chosen() {
     let mut backup = BackupFixture::new();
     enable_signing(&mut backup);
     let cluster = one_member_cluster(&mut backup);
@@ -369,7 +369,11 @@ fn forged_manifests_with_future_times_or_huge_revisions_have_no_effect() {
     let empty_manifest_id = format!("{}-r{:020}-00000004", &first[..16], i64::MAX - 1);
     fs::write(manifests.join(format!("{empty_manifest_id}.json")), "{}").unwrap();
 
-    let receipt = restore(&backup, &["latest"], &one_member_layout(&backup), &[]);
+    // A backup under a newer signing key looks the same, so the operator must choose.
+    let refusal = try_restore(&backup, &["latest"], &one_member_layout(&backup), &[]);
+    assert_eq!(refusal.assert_code(21).suggested_commands()[0][..2], ["restore", &first]);
+
+    let receipt = restore(&backup, &[&first], &one_member_layout(&backup), &[]);
     let bumped_revision =
         receipt["plan"]["bump"]["to"].as_i64().unwrap_or_else(|| panic!("no bump in {receipt}"));
     assert!(bumped_revision < revision + 2_000_000_000, "{receipt}");

@@ -41,7 +41,11 @@ fn offered_values(backup: &BackupFixture, args: &[&str], target: &str) -> Vec<St
     let mut values = Vec::new();
     for command in refusal.suggested_commands() {
         let args: Vec<_> = command.iter().map(String::as_str).collect();
-        values.push(written_value(backup, &args, target));
+        if args.contains(&target) {
+            values.push(written_value(backup, &args, target));
+        } else {
+            assert_eq!(args[..3], ["repository", "accept", "--loss"]);
+        }
     }
     values
 }
@@ -114,7 +118,8 @@ fn latest_is_restored_without_the_archived_changes_only_on_request() {
     assert_eq!(offered_values(&backup, &restore, target), ["archived", "saved"]);
     assert_eq!(restored_value(&backup, &["now"]), "archived");
     assert_eq!(restored_value(&backup, &["latest", "--snapshot-only"]), "saved");
-    assert_eq!(written_value(&backup, &["snapshot", "export", "latest", target], target), "saved");
+    let export = ["snapshot", "export", "latest", target];
+    assert_eq!(offered_values(&backup, &export, target), ["archived", "saved"]);
 
     let wal = cluster.members[0].data_dir.display().to_string();
     assert_eq!(restored_value(&backup, &["latest", "--replay", &wal]), "archived");

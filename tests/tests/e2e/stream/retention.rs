@@ -92,7 +92,7 @@ fn prune_keeps_archive_base_despite_newer_unusable_snapshot() {
         }),
         ("imported", |backup, later| {
             let file = backup.path("old.db");
-            backup.run(&["snapshot", "export", "latest", &file]).assert_ok();
+            backup.run(&["snapshot", "export", "latest", &file, "--snapshot-only"]).assert_ok();
             later.run_and_redate(backup, &["snapshot", "import", &file]);
         }),
         ("damaged", |backup, later| {

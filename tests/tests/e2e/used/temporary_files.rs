@@ -32,7 +32,7 @@ fn reading_commands_write_no_plain_text() {
     let _cluster = ARCHIVE.restart_member(&mut backup);
 
     // An export has to write plain text, which shows that the search works.
-    let exported = findings(&backup, "snapshot export latest snapshot.db");
+    let exported = findings(&backup, "snapshot export latest snapshot.db --snapshot-only");
     assert_eq!(exported, [KEY_MARKER, VALUE_MARKER]);
 
     let lines =

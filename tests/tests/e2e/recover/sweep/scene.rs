@@ -187,7 +187,7 @@ impl Scene {
         backup.set_env("ARCHIVED", &self.archived.to_string());
         backup.run(&["snapshot", "hold", "latest~2", "--reason", "keep"]).assert_ok();
         backup.set_env("ETCD_BIN_DIR", newest().dir.to_str().unwrap());
-        self.shell("etcdr snapshot export latest files/snapshot.db; etcdr audit");
+        self.shell("etcdr snapshot export latest files/snapshot.db --snapshot-only; etcdr audit");
         self.shell("etcdr drill --members 1");
     }
 
