@@ -11,6 +11,7 @@ from harness import (
     cluster,
     diagnose,
     follow,
+    newest_snapshot,
     run,
 )
 
@@ -57,7 +58,8 @@ def roll_back_and_lose_a_host():
     with_key = f"export {IDENTITY}"
     run("e1", "etcdr snapshot save --agent unix:///run/etcdr/agent.sock --warnings-ok")
     run("e1", "etcdctl del /registry/secrets/default/a")
-    report = diagnose("e1", ["healthy", "objects_deleted"], f"{RECOVER} --to latest --restore")
+    roll_back = f"{RECOVER} --to {newest_snapshot('e1')} --restore"
+    report = diagnose("e1", ["healthy", "objects_deleted"], roll_back)
     check("--clients-stopped" in str(report["instructions"]), "the API servers may keep running")
     follow(report, *ETCD_HOSTS, before=with_key)
     run("e2", secret)

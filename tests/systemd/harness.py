@@ -127,6 +127,11 @@ def save(*hosts):
         run(host, "etcdr snapshot save", (0, 3))
 
 
+def newest_snapshot(host):
+    """Returns its ID. `recover` refuses `latest` if later changes are archived."""
+    return json.loads(run(host, "etcdr snapshot list -o json", (0, 3)).stdout)["snapshots"][0]["id"]
+
+
 def diagnose(host, situations, command="etcdr recover"):
     report = json.loads(run(host, f"{command} -o json", (0, 3)).stdout)
     lines = [*report["found"], report.get("cause", "no cause"), *report["instructions"]]

@@ -21,6 +21,7 @@ from harness import (
     cluster,
     diagnose,
     follow,
+    newest_snapshot,
     parse_keys,
     power_cycle,
     retry,
@@ -291,7 +292,7 @@ def rke2():
     check_secret_is_recovered("rke2")
 
     run("e1", "systemctl stop rke2-server")
-    steps = run("e1", "etcdr recover --to latest --yes", [NOT_COVERED]).stdout
+    steps = run("e1", f"etcdr recover --to {newest_snapshot('e1')} --yes", [NOT_COVERED]).stdout
     for part in ("cat /srv/data/server/token", "--disable-agent", f"{address('e1')}:9345"):
         check(part in steps, f"the steps lack {part}")
     [start] = diagnose("e1", ["quorum_lost"])["cause"]["steps"][0]["commands"]

@@ -69,7 +69,8 @@ async fn run_with_size(settings: &Settings, megabytes: u64) -> anyhow::Result<Va
     let plain_file = dir.join("plain.db");
     let has_peer = std::env::var_os("ETCDR_BENCH_NO_PEER").is_none();
     if has_peer {
-        measure(repo.etcdr(settings).args(["snapshot", "export", "latest"]).arg(&plain_file))?;
+        let export = ["snapshot", "export", "latest", "--snapshot-only"];
+        measure(repo.etcdr(settings).args(export).arg(&plain_file))?;
         let plain = Object { bytes: std::fs::read(&plain_file)?.into(), modified: Utc::now() };
         std::fs::remove_file(&plain_file)?;
         bucket.contents().objects.insert("plain.db".to_owned(), plain);

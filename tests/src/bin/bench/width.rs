@@ -31,7 +31,7 @@ const COMMANDS: [&str; 23] = [
     "snapshot show latest",
     "snapshot status latest",
     "snapshot get latest /base",
-    "snapshot export latest {out}",
+    "snapshot export latest {out} --snapshot-only",
     "timeline",
     "status --all-clusters",
     "stream status",

@@ -136,7 +136,10 @@ fn temporary_files_leave_room_for_a_running_etcd() {
             );
         }
         agent.kill();
-        host.backup.run(&["snapshot", "export", "latest", &host.backup.path("file")]).assert_ok();
+        let exported = host.backup.path("file");
+        host.backup
+            .run(&["snapshot", "export", "latest", &exported, "--snapshot-only"])
+            .assert_ok();
         shell(&host, "gzip file");
 
         let (disk, file) = (host.backup.path("disk"), host.backup.path("file.gz"));
