@@ -396,6 +396,7 @@ fn agents_take_over_archiving_without_losing_changes() {
         || agents.iter().map(Agent::log).collect(),
     );
 
+    cluster.kill();
     for (revision, live_hash) in &hashes {
         let receipt = restore_exact(&backup, &format!("@r{revision}"), &revision.to_string());
         let status = || backup.run(&["stream", "status"]).stdout_text();

@@ -64,7 +64,9 @@ fn backups_reveal_entries_overwritten_by_new_leader() {
     agents[0].kill();
 
     for backup_kind in ["the change archive", "a snapshot"] {
-        let restored = RestoreOutcome::from_dir(&backup, &stale_dir);
+        // The majority is still serving.
+        let source = ["--file", stale_dir.to_str().unwrap(), "--force"];
+        let restored = RestoreOutcome::from_source(&backup, &source);
         assert_eq!(restored.salvage()["stop"]["reason"], "overwritten", "{backup_kind}");
         assert_eq!(
             restored.notice_codes("warning"),
@@ -104,6 +106,7 @@ fn a_lagging_follower_is_recovered_and_reported() {
     let saved = backup.run(&["snapshot", "save", "--endpoints", cluster.endpoint()]);
     assert!(matches!(saved.code, 0 | 3), "{}", saved.stderr);
 
+    cluster.kill();
     let restored = RestoreOutcome::from_dir(&backup, &cluster.members[follower].data_dir);
     assert_eq!(
         (restored.live_keys(), restored.notice_codes("warning")),

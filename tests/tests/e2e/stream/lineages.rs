@@ -261,10 +261,9 @@ fn timeline_without_changes_is_not_continued_after_a_reset() {
     (0..4).for_each(|_| drop(cluster.ctl(&["lease", "grant", "600"])));
     let last = resume_archiving(&backup, &cluster, &mut agents);
 
-    assert_eq!(
-        reported_hash_kv(&restore_despite_alarm(&backup, "now", "now")),
-        cluster.hash_kv(last)[0]
-    );
+    let live_hash = cluster.hash_kv(last)[0];
+    drop(cluster);
+    assert_eq!(reported_hash_kv(&restore_despite_alarm(&backup, "now", "now")), live_hash);
 }
 
 #[test]
