@@ -261,9 +261,10 @@ fn timeline_without_changes_is_not_continued_after_a_reset() {
     (0..4).for_each(|_| drop(cluster.ctl(&["lease", "grant", "600"])));
     let last = resume_archiving(&backup, &cluster, &mut agents);
 
-    let live_hash = cluster.hash_kv(last)[0];
-    drop(cluster);
-    assert_eq!(reported_hash_kv(&restore_despite_alarm(&backup, "now", "now")), live_hash);
+    assert_eq!(
+        reported_hash_kv(&restore_despite_alarm(&backup, "now", "now")),
+        cluster.hash_kv(last)[0]
+    );
 }
 
 #[test]
@@ -362,8 +363,7 @@ fn two_agents_start_one_timeline_after_a_reset() {
     let last = wait_for_archive(&cluster, &agents);
 
     assert_eq!(timeline_count(&backup), 2, "{}", agents[1].log());
-    assert_eq!(
-        reported_hash_kv(&restore_despite_alarm(&backup, "now", "now")),
-        cluster.hash_kv(last)[0]
-    );
+    let live_hash = cluster.hash_kv(last)[0];
+    drop(cluster);
+    assert_eq!(reported_hash_kv(&restore_despite_alarm(&backup, "now", "now")), live_hash);
 }
