@@ -21,12 +21,14 @@ mod man;
 mod node;
 mod objects;
 mod open;
+mod point_pair;
 mod progress_text;
 mod prune;
 mod recover;
 mod repository;
 mod rerun;
 mod restore;
+mod revert;
 mod snapshot;
 mod status;
 mod stream;
@@ -94,6 +96,7 @@ enum Command {
     Restore(restore::Args),
     Recover(recover::Args),
     Diff(Box<diff::Args>),
+    Revert(Box<revert::Args>),
     Undelete(Box<undelete::Args>),
     Open(Box<open::Args>),
     Drill(Box<drill::Args>),
@@ -226,6 +229,7 @@ impl Command {
                 | Self::Restore(_)
                 | Self::Recover(_)
                 | Self::Diff(_)
+                | Self::Revert(_)
                 | Self::Undelete(_)
                 | Self::Open(_)
                 | Self::Drill(_)
@@ -363,6 +367,7 @@ impl Cli {
             Command::Restore(args) => args.run(&global, stop).await,
             Command::Recover(args) => args.run(&global, stop).await,
             Command::Diff(args) => args.run(&global).await,
+            Command::Revert(args) => args.run(&global).await,
             Command::Undelete(args) => args.run(&global, stop).await,
             Command::Open(args) => args.run(&global, stop).await,
             Command::Drill(args) => args.run(&global, stop).await,

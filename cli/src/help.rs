@@ -66,7 +66,7 @@ const RARELY_USED_FLAGS: [&str; 27] = [
 
 /// Additional flags that `-h` omits for commands whose help would otherwise exceed two screens, as
 /// (command, space-separated argument IDs).
-const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 5] = [
+const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 6] = [
     (
         "etcdr restore",
         "mark_compacted target_version snapshot_only initial_cluster_token \
@@ -80,6 +80,7 @@ const RARELY_USED_FLAGS_BY_COMMAND: [(&str, &str); 5] = [
     ),
     ("etcdr recover", "manifests leases clients_stopped discard_v2_keys seed_revision"),
     ("etcdr diff", "snapshot_only"),
+    ("etcdr revert", "snapshot_only watch prefix"),
     (
         "etcdr undelete",
         "snapshot_only labels incident watch receipt recipient passphrase_file user",
@@ -100,7 +101,7 @@ const FULL_HELP_TEMPLATE: &str = "{before-help}{usage-heading} {usage}\n\n{all-a
 const COMMAND_GROUPS: [(&str, &[&str]); 4] = [
     (
         "Recover from an outage or data loss",
-        &["recover", "diff", "undelete", "restore", "open", "timeline", "stream history"],
+        &["recover", "diff", "revert", "undelete", "restore", "open", "timeline", "stream history"],
     ),
     ("Back up", &["agent install", "agent", "snapshot", "status"]),
     ("Test backups", &["verify", "drill", "audit", "inspect"]),

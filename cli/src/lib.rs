@@ -115,7 +115,11 @@ pub fn main() -> process::ExitCode {
     }
 
     if !cli.has_own_logging() {
-        start_logging(cli.global.log_format.unwrap_or(LogFormat::Text), "warn", false);
+        start_logging(
+            cli.global.log_format.unwrap_or(LogFormat::Text),
+            "warn,kube_client=off",
+            false,
+        );
     }
 
     let runtime = match builder.enable_all().thread_stack_size(THREAD_STACK_BYTES).build() {

@@ -37,6 +37,16 @@ pub(crate) async fn with_replica_hint(
     error: Failure,
 ) -> Failure {
     let report = exit::build_error_report(&error, &[]);
+    if report.exit_code == ExitCode::NotCovered as u8
+        && let Some(oldest) = oldest_snapshot_after(global, name).await
+    {
+        let time = oldest.time().format("%Y-%m-%d %H:%M:%S UTC");
+        let next =
+            format!("The backups start at {time}. For the oldest recovery point, pass {oldest}.");
+        let (safe, code) = (report.safe.into(), ExitCode::NotCovered);
+        return CliError { what: report.error, safe, next: next.into(), code }.into();
+    }
+
     let recoverable_codes =
         [ExitCode::Failed, ExitCode::RepositoryMissing, ExitCode::Damaged, ExitCode::NotCovered];
     let code = recoverable_codes.into_iter().find(|code| *code as u8 == report.exit_code);
@@ -61,6 +71,17 @@ pub(crate) async fn with_replica_hint(
         .fold(Message::default(), |joined, sentence| joined.then(sentence).then(" "));
     let next = advice.then(Message::from_fields(&report.next, &report.next_parts));
     CliError { what: report.error, safe: report.safe.into(), next, code }.into()
+}
+
+/// Returns the oldest snapshot, if `name` is a time before it and there is no other repository.
+async fn oldest_snapshot_after(global: &Global, name: &SnapshotName) -> Option<SnapshotId> {
+    let time = name.time()?;
+    let config = &global.settings.config;
+    if config.repository.has_files() || !config.repositories.is_empty() {
+        return None;
+    }
+    let ids = global.settings.open().await.ok()?.list(&global.cluster).await.ok()?.ids;
+    ids.into_iter().min_by_key(SnapshotId::time).filter(|oldest| oldest.time() > time)
 }
 
 /// Returns one message for each replica that contains some of the `damaged` snapshots, with the

@@ -9,7 +9,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 use chrono::{
     DateTime, Datelike as _, FixedOffset, Local, NaiveDate, NaiveDateTime, NaiveTime, Offset as _,
-    SecondsFormat, SubsecRound as _, TimeDelta, TimeZone, Utc,
+    SecondsFormat, SubsecRound as _, TimeDelta, TimeZone, Utc, Weekday,
 };
 use clap::builder::ValueParser;
 use clap::{Arg, Command, value_parser};
@@ -51,7 +51,15 @@ fn has_value_type(arg: &Arg, parser: impl Into<ValueParser>) -> bool {
 
 /// Parses the name of a snapshot or a point in time.
 pub(crate) fn parse_snapshot_name(text: &str) -> Result<SnapshotName, Error> {
+    if text.starts_with("now-") && parse_duration_ago(text).is_some() {
+        return SnapshotName::parse_with_file_names(&format!("@{text}"), parse_time);
+    }
     SnapshotName::parse_with_file_names(text, parse_time)
+}
+
+/// Returns `true` if `text` has the form of a time.
+pub(crate) fn is_time(text: &str) -> bool {
+    resolve_time(text, context::now(), &InputTimeZone::Offset(Utc.fix())).is_ok()
 }
 
 /// Parses a time. Unless the input is an exact timestamp, notes its interpretation.
@@ -125,7 +133,7 @@ fn is_ambiguous(
     now: DateTime<Utc>,
     zone: &InputTimeZone,
 ) -> bool {
-    if parse_duration_ago(text).is_some() {
+    if parse_duration_ago(text).is_some() || parse_absolute_time(text).is_some() {
         return false;
     }
 
@@ -202,7 +210,10 @@ fn resolve_time(
     now: DateTime<Utc>,
     local_zone: &InputTimeZone,
 ) -> Result<DateTime<Utc>, String> {
-    let (rest, offset) = split_utc_offset(text);
+    if let Some(instant) = parse_absolute_time(text) {
+        return Ok(instant);
+    }
+    let (rest, offset) = split_utc_offset(without_weekday(text));
     let explicit_zone = offset.map(InputTimeZone::Offset);
     let zone = explicit_zone.as_ref().unwrap_or(local_zone);
 
@@ -217,6 +228,8 @@ fn resolve_time(
                 .collect()
         };
         days.map(past_instants).find(|instants| !instants.is_empty()).unwrap_or_default()
+    } else if let Some(local) = parse_journal_time(rest, zone.to_local(now).naive_local()) {
+        zone.instants_at(local)
     } else if let Ok(day) = rest.parse::<NaiveDate>() {
         zone.instants_at(day.into())
     } else if let Some(in_utc) = names::parse_datetime(rest) {
@@ -256,6 +269,42 @@ fn describe_missing_offset(
     format!("{text} has no time zone: use {} for local time, or {utc} for UTC", local.join(" or "))
 }
 
+/// Parses the times of `kubectl describe`, and Unix time in seconds or milliseconds.
+fn parse_absolute_time(text: &str) -> Option<DateTime<Utc>> {
+    if let Ok(time) = DateTime::parse_from_rfc2822(text) {
+        return Some(time.to_utc());
+    }
+    let whole = text.split('.').next()?;
+    match whole.len() {
+        _ if !whole.bytes().all(|byte| byte.is_ascii_digit()) => None,
+        10 => NaiveDateTime::parse_from_str(text, "%s%.f").ok().map(|time| time.and_utc()),
+        13 => DateTime::from_timestamp_millis(text.parse().ok()?),
+        _ => None,
+    }
+}
+
+/// Removes the weekday with which systemd starts a time.
+fn without_weekday(text: &str) -> &str {
+    match text.split_once(' ') {
+        Some((first, rest)) if first.parse::<Weekday>().is_ok() => rest,
+        _ => text,
+    }
+}
+
+/// Parses a time of journalctl, such as `Jan 08 15:04:58`, as its last occurrence before `now`.
+fn parse_journal_time(text: &str, now: NaiveDateTime) -> Option<NaiveDateTime> {
+    for year in [now.year(), now.year() - 1] {
+        let parsed =
+            NaiveDateTime::parse_from_str(&format!("{year} {text}"), "%Y %b %d %H:%M:%S%.f");
+        if let Ok(time) = parsed
+            && time <= now
+        {
+            return Some(time);
+        }
+    }
+    None
+}
+
 fn parse_time_of_day(text: &str) -> Option<NaiveTime> {
     ["%H:%M", "%H:%M:%S%.f"].iter().find_map(|format| NaiveTime::parse_from_str(text, format).ok())
 }
@@ -263,7 +312,8 @@ fn parse_time_of_day(text: &str) -> Option<NaiveTime> {
 /// Parses a duration before now, such as `5m`. The unit is required, because a bare number could
 /// mean a revision or an hour.
 fn parse_duration_ago(text: &str) -> Option<TimeDelta> {
-    let Span(span) = text.strip_prefix('-').unwrap_or(text).parse().ok()?;
+    let period = text.strip_prefix("now-").or_else(|| text.strip_prefix('-'));
+    let Span(span) = period.unwrap_or(text).parse().ok()?;
     TimeDelta::from_std(span).ok().filter(|_| text.ends_with(char::is_alphabetic))
 }
 
@@ -314,6 +364,14 @@ mod tests {
             ("02:41Z", "11-22T07:00", "11-22T02:41:00"),
             ("02:41-05:00", "11-22T07:00", "11-21T07:41:00"),
             ("5m", "11-22T07:00", "11-22T06:55:00"),
+            ("now-5m", "11-22T07:00", "11-22T06:55:00"),
+            ("Fri, 20 Nov 2026 15:04:58 +0100", "11-22T07:00", "11-20T14:04:58"),
+            ("Nov 20 15:04:58", "11-22T07:00", "11-20T14:04:58"),
+            ("Dec 31 23:30:00", "01-01T07:00", "12-31T22:30:00"),
+            ("Fri 2026-11-20 15:04:58 UTC", "11-22T07:00", "11-20T15:04:58"),
+            ("1795187098", "11-22T07:00", "11-20T15:04:58"),
+            ("1795187098.25", "11-22T07:00", "11-20T15:04:58.250"),
+            ("1795187098250", "11-22T07:00", "11-20T15:04:58.250"),
             ("-1h30m", "11-22T07:00", "11-22T05:30:00"),
             ("2026-11-20", "11-22T07:00", "11-19T23:00:00"),
             ("2026-11-20 02:41Z", "11-22T07:00", "11-20T02:41:00"),

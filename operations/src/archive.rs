@@ -29,12 +29,14 @@ pub(crate) use graph::records::decryptable_copy;
 pub(crate) use graph::recovery_point::SearchScope;
 pub(crate) use graph::seen::{Position, Seen};
 pub use reading::builder::WrittenPoint;
-pub(crate) use reading::changes::{ChangeQuery, scan_timelines};
+pub(crate) use reading::changes::{ChangeQuery, ScannedChange, scan_timelines};
 pub use reading::fallback::{BuiltPoint, MakeFile};
 pub(crate) use reading::finder::Search;
 pub use reading::finder::{Finder, FoundPoint, LastChange, PointName};
 pub use reading::forks::{ForkedChanges, forked_changes};
 pub use reading::gaps::Gaps;
+pub(crate) use reading::gaps::{Stretch, find_stretches};
+pub(crate) use reading::incidents::grouping::{MAX_GAP_WITHIN_COMMAND, MAX_GAP_WITHIN_NAMESPACE};
 pub use reading::incidents::{
     Deletion, MassDeletion, last_deletion, last_mass_deletion, spans_all_kinds,
 };
@@ -49,8 +51,8 @@ pub use reading::restorable_periods::{
     ArchivedTimes, archived_times, archived_times_and_losses, note_drills,
     random_restorable_second, timeline,
 };
-pub(crate) use reading::survey::survey_since;
 pub use reading::survey::{SurveyedSegment, SurveyedTimeline, survey};
+pub(crate) use reading::survey::{survey_period, survey_since};
 pub use retention::dependencies::{KnownSnapshots, OldSegments, required_snapshots};
 pub(crate) use retention::expiration::delete_timelines;
 pub use retention::expiration::{infer_agent_retention, prune};

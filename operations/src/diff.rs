@@ -4,39 +4,50 @@
 //! then adds their writers from the change archive, and plans the commands that revert them.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
-use etcdr_restore_engine::Error as EngineError;
+use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_restore_engine::kubernetes::{
-    self, ComparedState, KeptVersion, KeyFilter, KeyState, ObjectKey, PLAIN_KEYS, VisitDifference,
+    ENCRYPTED_PREFIX, KeptVersion, KeyFilter, KeyState, ObjectKey, PLAIN_KEYS,
 };
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::escape::{key_text, shortened};
 use etcdr_schemas::report::{
     ChangeKind, KindChanges, ObjectDifference, OmittedDifferences, RevertState,
 };
-use tokio::runtime::Handle;
-use tokio::task::{JoinSet, spawn_blocking};
+use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
+use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::lookup::keyspace::Keyspace;
+use crate::lookup::keyspace::{KeysPosition, Keyspace};
 use crate::support::at_rest::EncryptionConfig;
 
 mod content;
+mod credentials;
+mod excerpt;
 mod fields;
+mod keys;
 mod revert;
 mod routine;
 mod rules;
 mod summary;
+mod undecrypted;
 mod writers;
 
 use content::{Content, Digest};
-pub use revert::RevertGroup;
+pub(crate) use keys::{KeptValues, KeyComparison};
+pub use revert::UndeleteGroup;
 pub use rules::{Detail, DiffRules};
 use summary::{Summarizer, Summary};
+pub use undecrypted::UndecryptedValues;
 pub use writers::ArchivedWrites;
+pub(crate) use writers::TIME_MARGIN;
 
+/// The memory for the values of each point, in the pass that finds the differences.
+const MAX_KEPT_BYTES: usize = 8 << 20;
+/// The same limit in the second and last pass, for the listed objects whose values did not fit.
+pub(crate) const MAX_REREAD_BYTES: usize = 256 << 20;
+/// Agents upload at least every minute, and warn after two.
+const MAX_ARCHIVE_DELAY: TimeDelta = TimeDelta::minutes(5);
 /// The maximum number of listed objects in a diff, and in a preview.
 const MAX_LISTED_OBJECTS: usize = 10_000;
 const MAX_PREVIEWED_OBJECTS: usize = 1_000;
@@ -60,8 +71,8 @@ pub struct Differences {
     pub shown_kinds: KindCounts,
     /// The number of selected keys that exist at one of the points.
     pub key_count: u64,
-    /// One value for each encryption key that is missing.
-    undecrypted: Vec<KeyState>,
+    /// The values for which the rules have no encryption key.
+    pub undecrypted: UndecryptedValues,
 }
 
 struct ListedObject {
@@ -69,8 +80,6 @@ struct ListedObject {
     /// The digests of the compared content before and after.
     digests: [Digest; 2],
     memory_bytes: usize,
-    /// Whether its fields are still to be compared, because its values were not kept.
-    lacks_fields: bool,
 }
 
 /// Counts of differences by namespace and kind.
@@ -88,63 +97,69 @@ pub async fn compare(
     rules: &DiffRules,
     restored: &Selection,
 ) -> Result<Differences, Error> {
-    let continuation = if restored.has_all_keys() { after.continuation_of(before) } else { None };
-    let (before, after) = (before.clone(), after.clone());
-    let (rules, restored) = (rules.clone(), restored.clone());
-
-    // The changes are scanned first, which leaves time to download the snapshot.
-    let mut downloads = JoinSet::new();
-    let stop = Arc::new(AtomicBool::new(false));
-    if continuation.is_some() {
-        downloads.spawn(before.clone().download_ahead(Arc::clone(&stop)));
-    }
-    let (downloads, runtime) = (Mutex::new(downloads), Handle::current());
+    let comparison = KeyComparison::start(before, after, restored);
+    let rules = rules.clone();
     spawn_blocking(move || {
-        let open_before = || {
-            // A chunk whose download is aborted would be downloaded twice.
-            stop.store(true, Ordering::Relaxed);
-            runtime.block_on(downloads.lock().unwrap_or_else(PoisonError::into_inner).join_next());
-            before.open_mvcc_records()
-        };
         let summarizer = Summarizer::new(&rules);
-        let visit_keys = |includes: &KeyFilter<'_>, visit: &mut VisitDifference<'_, Summary>| {
-            let before = ComparedState {
-                open: &open_before,
-                includes: &|key| includes(key) && is_restored(&restored, key),
-                continuation: None,
-            };
-            let after = ComparedState {
-                open: &|| after.open_mvcc_records(),
-                includes,
-                continuation: continuation.as_ref(),
-            };
-            let summarize = |state: &KeyState| summarizer.summarize(state);
-            kubernetes::compare(&before, &after, &|key| rules.needs_value(key), &summarize, visit)
+        let needs_value: &KeyFilter<'_> = &|key| rules.needs_value(key);
+        let selected = KeptValues {
+            includes: &|key| rules.selector.matches(key),
+            needs_value,
+            max_bytes: MAX_KEPT_BYTES,
+            summarize: &|state| summarizer.summarize(state),
         };
-
         let mut differences = Differences::default();
-        let key_count = visit_keys(&|key| rules.selector.matches(key), &mut |old, new| {
+        let key_count = comparison.visit(&selected, &mut |old, new| {
             differences.add(&summarizer, old, new);
         })?;
 
-        // Each round has the values of the first of these keys, and usually of all.
-        let mut keys = differences.keys_without_fields();
-        while !keys.is_empty() {
-            visit_keys(&|key| keys.contains(key), &mut |old, new| {
+        let keys = differences.keys_without_fields();
+        if !keys.is_empty() {
+            let listed = KeptValues {
+                includes: &|key| keys.contains(key),
+                needs_value,
+                max_bytes: MAX_REREAD_BYTES,
+                summarize: &|_| (),
+            };
+            comparison.visit(&listed, &mut |old, new| {
                 if let (Some(KeptVersion::Whole(old)), Some(KeptVersion::Whole(new))) = (old, new) {
                     differences.add_fields(&rules, [&old, &new]);
                 }
             })?;
-            let remaining = differences.keys_without_fields();
-            if remaining == keys {
-                // A source has changed since its first scan.
-                return Err(EngineError::Damaged { findings: Vec::new() }.into());
-            }
-            keys = remaining;
         }
         Ok(Differences { key_count, undecrypted: summarizer.into_undecrypted(), ..differences })
     })
     .await?
+}
+
+/// Returns a warning if `newest` is the end of a change archive that has fallen behind.
+#[must_use]
+pub fn stale_archive_warning(newest: KeysPosition, now: DateTime<Utc>) -> Option<Notice> {
+    if !newest.is_archived || now - newest.until <= MAX_ARCHIVE_DELAY {
+        return None;
+    }
+    Some(NoticeKind::DiffStale.with(message![
+        format!(
+            "the change archive ends at {}, so later changes are missing unless etcd has been \
+             idle. To check the agents, run ",
+            newest.until.format("%Y-%m-%d %H:%M:%S UTC")
+        ),
+        Subcommand::Status
+    ]))
+}
+
+/// Describes the edit of one object, given its JSON before and after.
+pub(crate) fn describe_edit(
+    rules: &DiffRules,
+    key: &[u8],
+    is_encrypted: bool,
+    objects: [serde_json::Value; 2],
+) -> ObjectDifference {
+    let mut contents = objects.map(Content::Object);
+    contents.iter_mut().for_each(Content::remove_bookkeeping);
+    let visibility = rules.visibility(key, is_encrypted, &contents);
+    let (fields, more_fields) = fields::compare(&contents, visibility);
+    ObjectDifference { fields, more_fields, ..new_difference(key, ChangeKind::Changed) }
 }
 
 /// Returns the paths of the first fields in which two stored values differ, without the status and
@@ -163,23 +178,11 @@ pub(crate) fn differing_paths(
     Some(fields.into_iter().map(|field| field.path).collect())
 }
 
-fn is_restored(selection: &Selection, key: &[u8]) -> bool {
-    let has_prefix = |prefix: &String| key.starts_with(prefix.as_bytes());
-    (selection.only_prefixes.is_empty() || selection.only_prefixes.iter().any(has_prefix))
-        && !selection.exclude_prefixes.iter().any(has_prefix)
-}
-
 impl Differences {
     /// Returns the listed objects, sorted by etcd key.
     #[must_use]
     pub fn objects(&self) -> Vec<ObjectDifference> {
         self.listed.values().map(|listed| listed.difference.clone()).collect()
-    }
-
-    /// Returns a value for each encryption key that the rules lack.
-    #[must_use]
-    pub fn undecrypted_values(&self) -> &[KeyState] {
-        &self.undecrypted
     }
 
     /// Counts or lists a key whose stored values may differ.
@@ -231,11 +234,8 @@ impl Differences {
         difference.encrypted = sides().any(|side| side.is_encrypted);
         difference.undecoded = sides().any(|side| side.is_undecoded);
         let lacks_fields = change == ChangeKind::Changed && rules.detail == Detail::Fields;
-        self.list(
-            key,
-            ListedObject { difference, digests, memory_bytes: 0, lacks_fields },
-            rules.detail,
-        );
+        difference.fields_omitted = lacks_fields;
+        self.list(key, ListedObject { difference, digests, memory_bytes: 0 }, rules.detail);
         if let (Some(old), Some(new), true) = (&old_state, &new_state, lacks_fields) {
             self.add_fields(rules, [old, new]);
         }
@@ -251,14 +251,17 @@ impl Differences {
         if !rules.all_kinds {
             contents.iter_mut().for_each(Content::remove_bookkeeping);
         }
-        let visibility = rules.visibility(key, states.map(|state| &*state.value), &contents);
+        let is_encrypted = states.iter().any(|state| state.value.starts_with(ENCRYPTED_PREFIX));
+        let visibility = rules.visibility(key, is_encrypted, &contents);
         (listed.difference.fields, listed.difference.more_fields) =
             fields::compare(&contents, visibility);
-        self.list(key, ListedObject { lacks_fields: false, ..listed }, rules.detail);
+        listed.difference.fields_omitted = false;
+        self.list(key, listed, rules.detail);
     }
 
     fn keys_without_fields(&self) -> HashSet<Vec<u8>> {
-        self.listed.iter().filter(|(_, it)| it.lacks_fields).map(|(key, _)| key.clone()).collect()
+        let lacking = self.listed.iter().filter(|(_, listed)| listed.difference.fields_omitted);
+        lacking.map(|(key, _)| key.clone()).collect()
     }
 
     /// Lists an object. If the list is full, the objects with the last keys are dropped.
@@ -296,6 +299,7 @@ fn new_difference(key: &[u8], change: ChangeKind) -> ObjectDifference {
         change,
         fields: Vec::new(),
         more_fields: 0,
+        fields_omitted: false,
         encrypted: false,
         undecoded: false,
         writes: Vec::new(),

@@ -424,6 +424,9 @@ pub enum Error {
         /// The ID of the newer timeline.
         newest: TimelineId,
     },
+    /// The objects that differ between two points exceed the memory limits of a revert.
+    #[error("cannot revert: too much has changed between the two recovery points")]
+    RevertTooLarge,
     /// No snapshot or segment covers the requested recovery point.
     #[error("no recovery point matches {wanted}{}", nearest_recovery_points_hint(*before, *after))]
     NotCovered {

@@ -114,16 +114,48 @@ impl Resolver<'_> {
             Box::pin(resolver.keyspace(first, Check::FileChecksum, new_file)),
             Box::pin(resolver.locate(second)),
         );
+        let second = resolver.open_beside(&first, second, new_file).await;
+        (first, second)
+    }
 
+    /// Like [`Self::pair_of_keyspaces`], for the two ends of a change that will be taken back.
+    pub async fn choose_pair_of_keyspaces(
+        &self,
+        [first, second]: [&Reference; 2],
+        new_file: &MakeFile<'_>,
+    ) -> [Resolution<ChosenKeyspace>; 2] {
+        let memory = ReadMemory::default();
+        let settings = self.settings.remembering(&memory);
+        let resolver = Resolver { settings: &settings, ..self.clone() };
+        let (first, second) = tokio::join!(
+            Box::pin(resolver.choose_keys(first, Locate)),
+            Box::pin(resolver.choose_keys(second, Locate)),
+        );
+        let first = Box::pin(resolver.open_resolved(first, Check::FileChecksum, new_file)).await;
+        let second = resolver.open_beside(&first, second, new_file).await;
+        [first, second].map(|Resolution { result, secondary, notices }| Resolution {
+            result: result.map(ChosenKeyspace),
+            secondary,
+            notices,
+        })
+    }
+
+    /// Opens `second`, with the snapshot of `first` if it has the same one.
+    async fn open_beside(
+        &self,
+        first: &Resolution<Keyspace>,
+        second: Resolution<Source<FoundPoint>>,
+        new_file: &MakeFile<'_>,
+    ) -> Resolution<Keyspace> {
         if let Ok(earlier) = &first.result
             && let Ok(Source::PointInTime(opened, point)) = &second.result
             && let Ok(identities) = opened.settings.identities()
             && let Some(later) = earlier.point_on_same_base(&opened.finder(&identities), point)
         {
             let Resolution { secondary, notices, .. } = second;
-            return (first, Resolution { result: Ok(later), secondary, notices });
+            return Resolution { result: Ok(later), secondary, notices };
         }
-        (first, Box::pin(resolver.open_resolved(second, Check::FileChecksum, new_file)).await)
+        Box::pin(self.open_resolved(second, Check::FileChecksum, new_file)).await
     }
 
     /// Resolves a reference and searches the readable part of its keys. An intact point in time is

@@ -114,6 +114,7 @@ pub mod node;
 pub mod prune;
 pub mod recover;
 pub mod restore;
+pub mod revert;
 pub mod salvage;
 pub mod status;
 pub mod undelete;

@@ -85,8 +85,8 @@ pub struct OpenedSource {
     written_records: Option<Arc<engine::WrittenRecords>>,
     /// The path of a local source and the keys that decrypt it, for reading it again.
     local_file: Option<(PathBuf, Identities)>,
-    /// Whether the source starts from the repository's newest snapshot, and so has its members.
-    is_newest_snapshot: bool,
+    /// Whether the source starts from the snapshot that was taken last, and so has its members.
+    is_last_snapshot: bool,
 }
 
 /// A restore that has been planned and is ready to run.
@@ -97,7 +97,7 @@ pub struct PlannedRestore {
     temporary_file: Option<OutFile>,
     /// The version of a local source when it was opened.
     stamp: Option<FileStamp>,
-    is_newest_snapshot: bool,
+    is_last_snapshot: bool,
 }
 
 /// The maximum number of snapshots to search for the predecessor of a corrupt snapshot.
@@ -161,8 +161,8 @@ pub(crate) async fn open_stored_snapshot(
         response_timeout(LATER_CHANGES_TIMEOUT, later_changes).await.unwrap_or_default();
     let notices = [v2_keys_warning(&manifest), untrusted_revisions_notice(&highest), later_changes];
     let notices = notices.into_iter().flatten().collect();
-    let is_newest_snapshot = listing.ids.first() == Some(id);
-    Ok(OpenedSource { highest_seen_revision, notices, is_newest_snapshot, ..opened })
+    let is_last_snapshot = listing.ids.first() == Some(id);
+    Ok(OpenedSource { highest_seen_revision, notices, is_last_snapshot, ..opened })
 }
 
 /// Returns a note if the change archive has changes that are newer than a snapshot.
@@ -309,7 +309,7 @@ async fn open_written_point_in_time(
             .collect(),
         taken_at: point.at,
         written_records: written.records.clone(),
-        is_newest_snapshot: listing.ids.first() == Some(&point.base),
+        is_last_snapshot: listing.ids.first() == Some(&point.base),
         ..OpenedSource::new(spawn_blocking(inspect).await??, bytes)
     })
 }
@@ -336,7 +336,7 @@ impl OpenedSource {
             stamp: None,
             written_records: None,
             local_file: None,
-            is_newest_snapshot: false,
+            is_last_snapshot: false,
         }
     }
 
@@ -405,7 +405,7 @@ impl OpenedSource {
             stamp,
             written_records,
             local_file: _,
-            is_newest_snapshot,
+            is_last_snapshot,
         } = self;
 
         let mut check_plausible = |location: &str, revision: &Revision| {
@@ -428,14 +428,7 @@ impl OpenedSource {
         options.selection.taken_at = options.selection.taken_at.or(taken_at);
 
         let plan = plan::plan(RestoreRequest { source, options, notices, salvage })?;
-        Ok(PlannedRestore {
-            plan,
-            written_records,
-            bytes,
-            temporary_file,
-            stamp,
-            is_newest_snapshot,
-        })
+        Ok(PlannedRestore { plan, written_records, bytes, temporary_file, stamp, is_last_snapshot })
     }
 }
 

@@ -353,7 +353,7 @@ impl Repository {
         self
     }
 
-    /// Accepts manifests and segments whoever has signed them.
+    /// Accepts manifests and segments with any signature, or none.
     #[must_use]
     pub fn without_public_key(mut self) -> Self {
         self.public_key = None;

@@ -35,7 +35,7 @@ mod value;
 pub(crate) use checklist::{ChecklistCounter, post_restore_checklist};
 pub use compare::{
     ComparedState, Continuation, KeptVersion, KeyFilter, KeyState, PLAIN_KEYS, Summarize,
-    VisitDifference, compare,
+    VisitDifference, compare, value_checksum,
 };
 pub use compression::decompress;
 pub use decode::{DecodedObject, UnknownFields};
@@ -43,7 +43,9 @@ pub use key_rules::{PREFIXES, is_api_server_record};
 pub(crate) use key_rules::{api_server_lease_prefixes, is_api_server_lease_key};
 pub use kinds::{CRD_KEY_PREFIX, ObjectKind};
 pub use labels::{InvalidLabelSelector, LabelSelector};
-pub use manifest::{LAST_APPLIED_ANNOTATION, ManifestMetadata, to_manifest};
+pub use manifest::{
+    LAST_APPLIED_ANNOTATION, ManifestMetadata, remove_generated_job_fields, to_manifest,
+};
 pub use metadata::{Metadata, Owner};
 pub use object::Object;
 pub use roles::Role;

@@ -12,7 +12,8 @@ use etcdr_schemas::report::{
     History, PlannedBump, PlannedMember, PlannedRebuild, RestorePlan, Salvage,
 };
 use etcdr_schemas::{
-    EtcdVersion, HasNotices as _, Notice, NoticeKind, Revision, Sha256Digest, TargetVersion,
+    EtcdVersion, HasNotices as _, MemberId, Notice, NoticeKind, RaftIndex, Revision, Sha256Digest,
+    TargetVersion, Term,
 };
 use serde::Serialize;
 
@@ -246,7 +247,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
 
     let content = InitialDataInputs {
         members: options.initial_cluster.to_string(),
-        source: source.sha256,
+        source: SourceIdentity::of(&source),
         raised_by: bump.as_ref().map(|bump| bump.by),
         target_version,
         keep_alarms: options.keep_alarms,
@@ -591,13 +592,44 @@ const RESTORE_RULES_VERSION: u32 = 1;
 struct InitialDataInputs<'a> {
     /// All members, sorted.
     members: String,
-    /// The SHA-256 of the source database, excluding the checksum that etcd appends.
-    source: Sha256Digest,
+    source: SourceIdentity,
     /// The size of the revision bump, if any. All earlier revisions are marked as compacted.
     raised_by: Option<i64>,
     target_version: TargetVersion,
     keep_alarms: bool,
     rebuild: Option<&'a PlannedRebuild>,
+}
+
+/// The highest revision of a database whose every byte an attacker might reproduce. With more
+/// writes, the layout of its pages depends on the timing of too many commits.
+const MAX_GUESSABLE_REVISION: Revision = Revision(1000);
+
+/// What tells the source database from others. The new cluster's backups publish its ID, which must
+/// not confirm a guess at the values of a new cluster.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum SourceIdentity {
+    /// The SHA-256 of the database, excluding the checksum that etcd appends.
+    Hash(Sha256Digest),
+    /// Its place in the history of its cluster, which depends on no value.
+    Position {
+        members: Vec<MemberId>,
+        raft_index: Option<RaftIndex>,
+        raft_term: Option<Term>,
+        revision: Revision,
+        compact_revision: Option<Revision>,
+    },
+}
+
+impl SourceIdentity {
+    fn of(source: &RestoreSource) -> Self {
+        let ImageFacts { revision, compact_revision, raft_index, raft_term, .. } = source.facts;
+        if revision > MAX_GUESSABLE_REVISION {
+            return Self::Hash(source.sha256);
+        }
+        let members = source.facts.membership.members.clone();
+        Self::Position { members, raft_index, raft_term, revision, compact_revision }
+    }
 }
 
 impl InitialDataInputs<'_> {

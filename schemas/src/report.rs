@@ -29,6 +29,7 @@ mod objects;
 mod prune;
 mod recover;
 mod restore;
+mod revert;
 mod salvage;
 mod snapshot;
 mod status;
@@ -94,6 +95,10 @@ pub use restore::{
     CheckStep, DanglingLeases, DropReason, DroppedKeys, History, KubernetesFacts, MemberCommand,
     MovedAside, Placeholder, PlannedBump, PlannedExpiry, PlannedMember, PlannedRebuild, Rebuilt,
     RestorePlan, RestoreReceipt,
+};
+pub use revert::{
+    BusyWriter, LeftOutWriter, NextStep, RecentChange, RecentChangesReport, RevertAction,
+    RevertOutcome, RevertReport, RevertedObject,
 };
 pub use salvage::{
     RejectedBase, ReplayStop, RevisionRange, Salvage, SalvageAdvice, SalvageBase, StopReason,
@@ -192,6 +197,8 @@ impl_named! {
     TimelineReport => "timeline",
     RecoverReport => "recover",
     DiffReport => "diff",
+    RecentChangesReport => "recent-changes",
+    RevertReport => "revert",
     UndeleteReport => "undelete",
     OpenReport => "open",
     KeyListReport => "key-list",

@@ -17,6 +17,7 @@ pub mod fleet;
 pub mod gateway;
 pub mod grpc;
 pub mod kills;
+pub mod kube_packages;
 pub mod kubelet;
 pub mod memory_bucket;
 pub mod minio;

@@ -117,11 +117,5 @@ fn find_tools() -> Option<PathBuf> {
         return None;
     }
 
-    let cache = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.cache/kube");
-    let versions = cache.read_dir().into_iter().flatten().flatten();
-    let tools = versions.map(|entry| entry.path().join("bin")).find(|it| it.join("minio").exists());
-    if tools.is_none() {
-        skip::record_unless_ci("MinIO is not installed: run scripts/kube-packages");
-    }
-    tools
+    crate::kube_packages::find_directory("minio")
 }

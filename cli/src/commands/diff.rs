@@ -1,55 +1,62 @@
-//! `etcdr diff`: shows what differs between two recovery points, and how to revert it.
+//! `etcdr diff`: shows what has changed, and how to take it back.
 
-use std::path::{Path, PathBuf};
-
-use etcdr_operations::diff::{self, ArchivedWrites, Detail, DiffRules, Differences, RevertGroup};
+use chrono::{DateTime, Utc};
+use etcdr_operations::diff::{self, ArchivedWrites, DiffRules, Differences, UndeleteGroup};
 use etcdr_operations::exit_code;
 use etcdr_operations::get::Check;
 use etcdr_operations::lookup::Reference;
-use etcdr_operations::lookup::keyspace::{self, Keyspace, find_saved_encryption_configs};
-use etcdr_operations::platform::LocalControlPlane;
+use etcdr_operations::lookup::keyspace::Keyspace;
+use etcdr_operations::revert::recent::RecentChangesQuery;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::report::DiffReport;
-use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand};
+use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
 
-use super::objects::{self, ObjectFlags};
+use super::objects::ObjectFlags;
+use super::point_pair::{self, EncryptionFlag, point_or_object};
+use crate::exit::CliError;
 use crate::failure::Result;
 use crate::options::Global;
-use crate::resolve::{self, PointFlags, RecoveryPointLookup, ResolvedWithNotices};
-use crate::{context, output, scratch, typed_flags};
+use crate::resolve::{PointFlags, RecoveryPointLookup, ResolvedWithNotices};
+use crate::{context, output, scratch};
 
-mod render;
+mod recent;
+pub(super) mod render;
 
-/// Show what changed between two recovery points, and how to revert it
+/// Show what has changed, and how to take it back
 ///
-/// It lists each object that was created, changed or deleted, with the fields that differ. Without
-/// a selection, it compares all keys. If the change archive covers the whole period, it adds the
-/// time of each change and the Kubernetes field manager that made it. The exit code is 0 whether or
-/// not there are differences.
+/// Without a recovery point, it lists the recent changes of people and their tools, newest first,
+/// each with the command that previews taking it back. It reads back until it has a screenful or
+/// has spent four seconds, and prints how far it looked. With a selection, it shows the fields.
 ///
-/// The values of Secrets are never printed. Other values that are encrypted at rest, and those of
-/// keys outside Kubernetes, are printed only if you name the object or key individually.
+/// With a recovery point, it lists each object that was created, changed or deleted since, with the
+/// fields that differ. Without a selection, it compares all keys. If the change archive covers the
+/// whole period, it adds the time of each change and the Kubernetes field manager that made it.
 ///
-/// The output ends with `etcdr undelete` commands that preview the revert. They delete no created
-/// object, and omit the objects that have changed again since the second point.
+/// The exit code is 0 whether or not there are differences. It is 3 if the selection matches
+/// nothing, or if the change archive ends more than five minutes ago.
 ///
-/// At most 10,000 objects are listed, with 100 fields each. Values above 32 KiB are not printed.
-/// The table shows only the differing part of a long value, and `--output json` has all of it.
+/// The values of Secrets are never printed. These are printed only if you name the object or key
+/// individually: values that are encrypted at rest, keys outside Kubernetes, Helm's records, embedded
+/// Secrets, private keys, unknown fields, and values whose names suggest a credential.
+///
+/// At most 10,000 objects are listed, with 100 fields each, from at most 256 MiB of values. A long
+/// value is shown as a unified diff, and `--output json` also has values of up to 32 KiB whole.
 ///
 /// `diff` builds no database. It checks the signatures, checksums and continuity of what it reads,
 /// but does not compare the HashKV.
 #[derive(Debug, clap::Args)]
 #[command(after_long_help = "Examples:
+  etcdr diff
+  etcdr diff deployment/web -n shop --since 1d
   etcdr diff @14:00 @14:10 -n shop
-  etcdr diff @1h deployment/web -n shop
   etcdr diff latest~1 latest -A -l app=web
   etcdr diff old.db new.db /app/ --prefix")]
 pub(super) struct Args {
     /// The earlier recovery point, snapshot file or data directory. A recovery point is latest,
     /// latest~N, a snapshot ID or a unique part of one, @TIME, @rREVISION or now
     #[arg(value_name = "NAME|FILE")]
-    from: String,
+    from: Option<String>,
 
     /// The later recovery point, snapshot file or data directory [default: now]
     #[arg(value_name = "NAME|FILE")]
@@ -57,6 +64,10 @@ pub(super) struct Args {
 
     #[command(flatten)]
     objects: ObjectFlags,
+
+    /// Without a recovery point, list all changes since this time, such as 1d or 02:40
+    #[arg(long, value_name = "TIME")]
+    since: Option<DateTime<Utc>>,
 
     /// Also show routine objects and status updates
     ///
@@ -67,10 +78,8 @@ pub(super) struct Args {
     #[arg(long)]
     all_kinds: bool,
 
-    /// The API server's EncryptionConfiguration file [default: the --encryption-provider-config of
-    /// the API server on this host, and the saved ones]
-    #[arg(long, value_name = "FILE")]
-    encryption_config: Option<PathBuf>,
+    #[command(flatten)]
+    encryption: EncryptionFlag,
 
     #[command(flatten)]
     point: PointFlags,
@@ -83,66 +92,103 @@ impl Args {
         *global.settings = global.settings.with_shared_downloads();
         let global = &global;
 
-        let (to_name, flags) = self.second_point_and_objects(global);
-        let selector =
-            if flags.is_empty() { DiffRules::all_keys() } else { flags.to_key_selector()? };
-        let host = LocalControlPlane::detect();
-        let encryption = self.encryption_config.as_deref();
-        let encryption = objects::read_encryption_config_or_default(encryption, host.as_ref())?;
+        let mut rest = self.objects.clone();
+        if let Some(word) = &self.to {
+            rest = rest.with_leading_name(word);
+        }
+        let (from, flags) = point_or_object(global, self.from.as_deref(), &rest)?;
+        let Some(from) = from else { return Box::pin(self.list_recent(global, &flags)).await };
+        if self.since.is_some() {
+            let next = "Omit --since to compare the recovery points, or omit the recovery points.";
+            return Err(CliError::usage("cannot use --since with a recovery point", next).into());
+        }
 
-        let [from, to] = self.open(global, [&self.from, to_name]).await?;
-        let writes = ArchivedWrites::between(&to.global.settings, &from.value, &to.value);
-        let selector = keyspace::resolve_kinds([&from.value, &to.value], selector);
-        let mut rules = DiffRules {
-            selector: selector.await.map_err(|error| flags.explain_ambiguous_name(error.into()))?,
-            all_kinds: self.all_kinds,
-            detail: Detail::Fields,
-            encryption: vec![encryption],
+        let (to, flags) = point_or_object(global, self.to.as_deref(), &self.objects)?;
+        Box::pin(self.compare(global, [from, to.unwrap_or("now")], &flags)).await
+    }
+
+    async fn list_recent(&self, global: &Global, flags: &ObjectFlags) -> Result<ExitCode> {
+        let started = tokio::time::Instant::now();
+        let mut rules = self.encryption.rules(flags, self.all_kinds)?;
+        let lookup = RecoveryPointLookup::new(global, self.point);
+        let now = Reference::Name(SnapshotName::now());
+        lookup.require_repository(&now)?;
+
+        let new_file = &scratch::create_file_in_temp_dir;
+        let mut newest = lookup.resolver.keyspace(&now, Check::None, new_file).await;
+        newest.notices.retain(Notice::is_warning);
+        let newest = lookup.report_resolution(&now, newest).await?;
+        point_pair::resolve_kinds(&[&newest.value], flags, &mut rules).await?;
+
+        let query = RecentChangesQuery {
+            settings: &newest.global.settings,
+            rules,
+            has_selection: !flags.is_empty(),
+            since: self.since,
+            commands: &self.encryption.commands(),
+            started,
+            now: context::now(),
+        };
+        let Some(mut report) = query.run(&newest.value).await? else {
+            let next =
+                message!["Compare two of them: ", Subcommand::Diff.args(["latest~1", "latest"])];
+            return Err(
+                CliError::usage("the snapshots of other tools record no changes", next).into()
+            );
         };
 
-        let mut differences = self.compare(global, &from.value, &to.value, &mut rules).await?;
-        let mut notices = Vec::new();
-        if differences.key_count == 0 && !flags.is_empty() {
-            let text = format!("nothing at either point matches {}", rules.selector);
-            notices.push(NoticeKind::DiffNoMatch.with(text));
+        output::print_notices(&report.notices, global.quiet);
+        report.notices.splice(..0, newest.notices);
+        let code = exit_code::of_resolution(&report.notices);
+        output::print(global.output, report, |report| recent::report(report, context::now()))?;
+        Ok(code)
+    }
+
+    async fn compare(
+        &self,
+        global: &Global,
+        names: [&str; 2],
+        flags: &ObjectFlags,
+    ) -> Result<ExitCode> {
+        let mut rules = self.encryption.rules(flags, self.all_kinds)?;
+        let [from, to] = self.open(global, names).await?;
+        let writes = ArchivedWrites::between(&to.global.settings, &from.value, &to.value);
+        point_pair::resolve_kinds(&[&from.value, &to.value], flags, &mut rules).await?;
+
+        let everything = Selection::default();
+        let mut differences = diff::compare(&from.value, &to.value, &rules, &everything).await?;
+        if self.encryption.add_saved_keys(global, &mut rules, &differences.undecrypted).await {
+            differences = diff::compare(&from.value, &to.value, &rules, &everything).await?;
         }
+
+        let has_match = differences.key_count > 0;
+        let doubts = point_pair::report_doubts(global, &rules, has_match, (names[1], &to.value));
+        let mut notes = Vec::new();
         if let Some(writes) = writes
             && let Err(error) = Box::pin(differences.add_writes(writes, &rules)).await
         {
             let text = format!("cannot read the times and writers of the changes: {error}");
-            notices.push(NoticeKind::DiffWritersUnknown.with(text));
+            notes.push(NoticeKind::DiffWritersUnknown.with(text));
         }
-        if to_name != "now" && differences.has_revert() {
-            notices.extend(exclude_changed_again(&to, &mut differences, &rules).await);
+        if names[1] != "now" && differences.replaces_keys() {
+            notes.extend(exclude_changed_again(&to, &mut differences, &rules).await);
         }
-        output::print_notices(&notices, global.quiet);
-        let notices = [from.notices, to.notices, notices].concat();
+        output::print_notices(&notes, global.quiet);
+        let notices = [from.notices, to.notices, doubts, notes].concat();
         let code = exit_code::of_resolution(&notices);
 
-        let groups = differences.revert_groups();
+        let (from, to) = (from.value, to.value);
         let report = DiffReport {
             objects: differences.objects(),
             omitted: differences.omitted,
-            revert_commands: groups.iter().map(|group| self.revert(&from.value, group)).collect(),
-            from: from.value.label.clone(),
-            to: to.value.label.clone(),
+            revert_commands: self.revert_commands([&from.label, &to.label], &differences, &rules),
+            until: to.position.map(|position| position.until),
+            from: from.label,
+            to: to.label,
             notices,
         };
         output::print(global.output, report, |report| render::report(report, context::now()))?;
         Ok(code)
-    }
-
-    /// Tells whether the second argument is a recovery point or the first object.
-    fn second_point_and_objects(&self, global: &Global) -> (&str, ObjectFlags) {
-        let rest = self.objects.key_or_object_names();
-        let has_files = global.settings.config.repository.has_files();
-        match self.to.as_deref() {
-            Some(word) if objects::is_backup_source_argument(word, rest, has_files) => {
-                (word, self.objects.clone())
-            }
-            Some(word) => ("now", self.objects.with_leading_name(word)),
-            None => ("now", self.objects.clone()),
-        }
     }
 
     /// Opens both points at once, and prints their notices in order.
@@ -152,75 +198,39 @@ impl Args {
         names: [&str; 2],
     ) -> Result<[ResolvedWithNotices<Keyspace>; 2]> {
         let lookup = RecoveryPointLookup::new(global, self.point);
-        let parse = |name: &str| -> Result<_> {
-            let reference = resolve::parse_backup_reference(global, Path::new(name))?;
-            lookup.require_repository(&reference)?;
-            Ok(reference)
-        };
-        let (from, to) = (parse(names[0])?, parse(names[1])?);
-
+        let [from, to] = point_pair::parse_points(global, &lookup, names)?;
         let new_file = &scratch::create_file_in_temp_dir;
         let (from_keys, to_keys) = lookup.resolver.pair_of_keyspaces([&from, &to], new_file).await;
         let from = lookup.report_resolution(&from, from_keys).await?;
         Ok([from, lookup.report_resolution(&to, to_keys).await?])
     }
 
-    /// Compares the points. Compares them again if the saved host files have a missing encryption
-    /// key, and then adds that to `rules`.
-    async fn compare(
+    fn revert_commands(
         &self,
-        global: &Global,
-        from: &Keyspace,
-        to: &Keyspace,
-        rules: &mut DiffRules,
-    ) -> Result<Differences> {
-        let everything = Selection::default();
-        let differences = diff::compare(from, to, rules, &everything).await?;
-        if self.encryption_config.is_some() {
-            return Ok(differences);
+        points: [&str; 2],
+        differences: &Differences,
+        rules: &DiffRules,
+    ) -> Vec<String> {
+        let commands = self.encryption.commands();
+        let mut lines = Vec::new();
+        for UndeleteGroup { namespace, names, replaces } in differences.undelete_groups() {
+            let mut flags = Vec::new();
+            if let Some(namespace) = namespace {
+                flags.extend(["-n".to_owned(), namespace]);
+            }
+            if replaces {
+                flags.push("--replace".to_owned());
+            }
+            lines.push(commands.build(Subcommand::Undelete, &points[..1], &names, &flags));
         }
-
-        let known_count = rules.encryption.len();
-        for state in differences.undecrypted_values() {
-            let value = [(&*state.key, &*state.value, state.revision)];
-            let search = find_saved_encryption_configs(&global.settings, &value, &rules.encryption);
-            let saved = objects::saved_configs_or_note(Box::pin(search).await);
-            rules.encryption.extend(saved);
+        if differences.needs_revert() {
+            lines.push(commands.for_selection(Subcommand::Revert, &points, &rules.selector, &[]));
         }
-        if rules.encryption.len() == known_count {
-            return Ok(differences);
-        }
-        Ok(diff::compare(from, to, rules, &everything).await?)
-    }
-
-    /// Returns the command that previews the revert of a group.
-    fn revert(&self, from: &Keyspace, RevertGroup { namespace, names }: &RevertGroup) -> String {
-        let mut flags = Vec::new();
-        if let Some(namespace) = namespace {
-            flags.extend(["-n".to_owned(), namespace.clone()]);
-        }
-        flags.push("--replace".to_owned());
-        if let Some(path) = &self.encryption_config {
-            flags.extend(["--encryption-config".to_owned(), path.display().to_string()]);
-        }
-        for flag in typed_flags::recorded() {
-            flags.extend([format!("--{}", flag.name), flag.value.clone()]);
-        }
-
-        let words = if names.iter().any(|name| name.starts_with('-')) {
-            [&flags[..], &["--".to_owned()], names].concat()
-        } else {
-            [&names[..], &flags].concat()
-        };
-        let mut command = Subcommand::Undelete.command().value(&from.label);
-        for word in words {
-            command = command.value(word);
-        }
-        command.to_string()
+        lines
     }
 }
 
-/// Takes the objects that have changed since `to` out of the revert. Returns a note if it cannot.
+/// Takes the plain keys that have changed since `to` out of the revert. Returns a note if it cannot.
 async fn exclude_changed_again(
     to: &ResolvedWithNotices<Keyspace>,
     differences: &mut Differences,

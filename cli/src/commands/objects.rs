@@ -183,7 +183,9 @@ pub(super) fn is_backup_source_argument(
     }
 
     let is_name = word.parse::<SnapshotName>().is_ok()
-        || ["@", "latest~", "latest@", "now@"].iter().any(|prefix| word.starts_with(prefix));
+        || ["@", "latest~", "latest@", "now@", "now-"]
+            .iter()
+            .any(|prefix| word.starts_with(prefix));
     let looks_like_file = BACKUP_FILE_SUFFIXES.iter().any(|suffix| word.ends_with(suffix))
         || word.starts_with('.')
         || word.starts_with('/') && rest.iter().any(|next| !next.starts_with('/'));

@@ -12,6 +12,8 @@ use crate::given_secrets;
 #[derive(Debug, Clone)]
 pub(super) struct CommandLine {
     words: Vec<String>,
+    /// The index at which a recovery point is missing, if that is not the first argument.
+    open_place: Option<usize>,
 }
 
 /// The places of a command line's positional arguments.
@@ -25,7 +27,7 @@ struct Positionals {
 impl CommandLine {
     /// Returns the command line of this process.
     pub(super) fn current() -> Self {
-        Self { words: given_secrets::repeatable_arguments() }
+        Self { words: given_secrets::repeatable_arguments(), open_place: None }
     }
 
     /// Adds a flag without a value, unless it is present.
@@ -69,9 +71,21 @@ impl CommandLine {
         self
     }
 
+    /// Removes the second of two recovery points, if it `is_given`. [`Self::with_first_argument`]
+    /// then inserts another in its place.
+    pub(super) fn without_second_point(mut self, is_given: bool) -> Self {
+        let indexes = self.positionals().indexes;
+        if is_given && let Some(index) = indexes.get(1) {
+            self.words.remove(*index);
+        }
+        self.open_place = indexes.first().map(|first| first + 1);
+        self
+    }
+
     /// Inserts a positional argument directly after the subcommand.
     pub(super) fn with_first_argument(mut self, argument: &str) -> Self {
-        self.words.insert(self.positionals().start, argument.to_owned());
+        let place = self.open_place.unwrap_or_else(|| self.positionals().start);
+        self.words.insert(place, argument.to_owned());
         self
     }
 
@@ -172,7 +186,8 @@ mod tests {
             ("prune --keep-within=6m", respell, "prune --keep-within=6mo"),
         ];
         for (typed, edit, expected) in cases {
-            let line = CommandLine { words: typed.split(' ').map(str::to_owned).collect() };
+            let words = typed.split(' ').map(str::to_owned).collect();
+            let line = CommandLine { words, open_place: None };
             assert_eq!(edit(line).into_command().to_string(), format!("etcdr {expected}"));
         }
     }

@@ -3,13 +3,11 @@
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use etcdr_restore_engine::kubernetes::{ENCRYPTED_PREFIX, Object, UnknownFields};
+use etcdr_revert::COUNTER_ANNOTATIONS;
 use serde_json::Value;
 
 /// The metadata that the API server updates with other changes.
 const BOOKKEEPING_METADATA: [&str; 3] = ["managedFields", "resourceVersion", "generation"];
-/// The annotations in which Kubernetes counts the changes of a pod template.
-const BOOKKEEPING_ANNOTATIONS: [&str; 2] =
-    ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation"];
 
 /// A hash of a [`Content`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,12 +27,14 @@ pub(super) enum Content {
     Absent,
     /// A Kubernetes object.
     Object(Value),
+    /// JSON with a `kind` outside Kubernetes. It has no status or metadata to omit.
+    Document(Value),
     /// A plaintext value that is not a readable object.
     Bytes(Vec<u8>),
     /// A value that cannot be decrypted.
     Encrypted(Vec<u8>),
     /// The checksum of a value that is not needed.
-    Checksum(u32),
+    Checksum(u64),
 }
 
 impl Content {
@@ -44,19 +44,25 @@ impl Content {
             return Self::Encrypted(plaintext.to_vec());
         }
 
-        // An application's own JSON has no status or metadata to omit.
-        match object.decode(UnknownFields::Numbered) {
-            Some(decoded) if object.name().is_some() || decoded.json["kind"].is_string() => {
-                Self::Object(decoded.json)
-            }
-            _ => Self::Bytes(plaintext.to_vec()),
+        let Some(decoded) = object.decode(UnknownFields::Numbered) else {
+            return Self::Bytes(plaintext.to_vec());
+        };
+        // Under a custom etcd prefix, only the value shows that it is an object.
+        let json = decoded.json;
+        let has_identity = json["apiVersion"].is_string() && json["metadata"]["uid"].is_string();
+        if object.name().is_some() || has_identity {
+            Self::Object(json)
+        } else if json["kind"].is_string() {
+            Self::Document(json)
+        } else {
+            Self::Bytes(plaintext.to_vec())
         }
     }
 
-    pub(super) fn is_secret(&self) -> bool {
+    pub(super) const fn json(&self) -> Option<&Value> {
         match self {
-            Self::Object(object) => object["kind"] == "Secret",
-            _ => false,
+            Self::Object(json) | Self::Document(json) => Some(json),
+            _ => None,
         }
     }
 
@@ -82,7 +88,7 @@ impl Content {
         let Some(Value::Object(metadata)) = object.get_mut("metadata") else { return };
         metadata.retain(|name, _| !BOOKKEEPING_METADATA.contains(&name.as_str()));
         if let Some(Value::Object(annotations)) = metadata.get_mut("annotations") {
-            annotations.retain(|name, _| !BOOKKEEPING_ANNOTATIONS.contains(&name.as_str()));
+            annotations.retain(|name, _| !COUNTER_ANNOTATIONS.contains(&name.as_str()));
             if annotations.is_empty() {
                 metadata.remove("annotations");
             }

@@ -6,8 +6,10 @@ use etcdr_restore_engine::kubernetes::LAST_APPLIED_ANNOTATION;
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::{ChangeKind, FieldDifference};
 use serde_json::{Map, Value};
+use similar::DiffTag;
 
 use super::content::Content;
+use super::{credentials, excerpt};
 
 /// The maximum number of listed fields of one object.
 const MAX_LISTED_FIELDS: usize = 100;
@@ -30,6 +32,8 @@ const PUBLIC_SECRET_FIELDS: [&str; 6] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Visibility {
     All,
+    /// All but those that may be credentials.
+    WithoutCredentials,
     /// Only the fields of a Secret that cannot contain its data.
     SecretMetadata,
     None,
@@ -40,21 +44,21 @@ pub(super) fn compare(
     contents: &[Content; 2],
     visibility: Visibility,
 ) -> (Vec<FieldDifference>, u64) {
-    let mut list = FieldList { visibility, fields: Vec::new(), more: 0 };
-    match contents {
-        [Content::Object(before), Content::Object(after)] => list.compare("", before, after),
-        [Content::Bytes(before), Content::Bytes(after)] => {
-            if let (Ok(before), Ok(after)) = (str::from_utf8(before), str::from_utf8(after)) {
-                list.compare("value", &before.into(), &after.into());
-            }
-        }
-        _ => {}
+    let mut list = FieldList { visibility, is_in_credential: false, fields: Vec::new(), more: 0 };
+    if let [Some(before), Some(after)] = contents.each_ref().map(Content::json) {
+        list.compare("", before, after);
+    } else if let [Content::Bytes(before), Content::Bytes(after)] = contents
+        && let (Ok(before), Ok(after)) = (str::from_utf8(before), str::from_utf8(after))
+    {
+        list.compare("value", &before.into(), &after.into());
     }
     (list.fields, list.more)
 }
 
 struct FieldList {
     visibility: Visibility,
+    /// Whether the current field, or one that contains it, looks like a credential.
+    is_in_credential: bool,
     fields: Vec<FieldDifference>,
     more: u64,
 }
@@ -66,14 +70,12 @@ impl FieldList {
         if before == after {
             return;
         }
-        let empty = Map::new();
         match (before, after) {
-            (Value::Object(old), Value::Object(new)) => self.compare_objects(path, old, new),
-            (Value::Object(old), Value::Null) if has_own_paths(path, old) => {
-                self.compare_objects(path, old, &empty);
-            }
-            (Value::Null, Value::Object(new)) if has_own_paths(path, new) => {
-                self.compare_objects(path, &empty, new);
+            (Value::Object(_), Value::Object(_)) => self.compare_objects(path, before, after),
+            (Value::Object(fields), Value::Null) | (Value::Null, Value::Object(fields))
+                if has_own_paths(path, fields) =>
+            {
+                self.compare_objects(path, before, after);
             }
             (Value::Array(old), Value::Array(new))
                 if old.iter().chain(new).all(Value::is_object) =>
@@ -84,11 +86,22 @@ impl FieldList {
         }
     }
 
-    fn compare_objects(&mut self, path: &str, old: &Map<String, Value>, new: &Map<String, Value>) {
-        for name in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
-            let [before, after] = [old, new].map(|object| object.get(name).unwrap_or(&Value::Null));
+    fn compare_objects(&mut self, path: &str, old: &Value, new: &Value) {
+        let was_in_credential = self.is_in_credential;
+        let is_confidential = [old, new].into_iter().any(credentials::is_confidential_object);
+        let names = [old, new].into_iter().filter_map(Value::as_object).flat_map(Map::keys);
+        for name in names.collect::<BTreeSet<_>>() {
+            let (before, after) = (&old[name], &new[name]);
+            if before == after {
+                continue;
+            }
+            self.is_in_credential = is_confidential
+                || was_in_credential && !(name == "secretName" || name == "name")
+                || credentials::suggests_credential(name)
+                || credentials::is_unknown_field(name);
             self.compare(&field_path(path, name), before, after);
         }
+        self.is_in_credential = was_in_credential;
     }
 
     fn compare_lists(&mut self, path: &str, old: &[Value], new: &[Value]) {
@@ -111,9 +124,21 @@ impl FieldList {
             return;
         }
 
-        for index in 0..old.len().max(new.len()) {
-            let [before, after] = [old, new].map(|items| items.get(index).unwrap_or(&Value::Null));
-            self.compare(&format!("{path}[{index}]"), before, after);
+        // Where items were replaced, those at the same offset are compared. A removed or changed
+        // item has its earlier index.
+        let [old_texts, new_texts] =
+            [old, new].map(|items| Vec::from_iter(items.iter().map(Value::to_string)));
+        for op in excerpt::align(&old_texts, &new_texts) {
+            let (tag, removed, added) = op.as_tag_tuple();
+            if tag == DiffTag::Equal {
+                continue;
+            }
+            for offset in 0..removed.len().max(added.len()) {
+                let before = old[removed.clone()].get(offset).unwrap_or(&Value::Null);
+                let after = new[added.clone()].get(offset).unwrap_or(&Value::Null);
+                let index = offset + if before.is_null() { added.start } else { removed.start };
+                self.compare(&format!("{path}[{index}]"), before, after);
+            }
         }
     }
 
@@ -128,17 +153,27 @@ impl FieldList {
             (_, Value::Null) => ChangeKind::Deleted,
             _ => ChangeKind::Changed,
         };
-        let is_shown = self.shows_values(path)
-            && [before, after].iter().all(|value| value.to_string().len() <= MAX_VALUE_BYTES);
-        let [before, after] = [before, after]
-            .map(|value| if is_shown && !value.is_null() { Some(value.clone()) } else { None });
-        self.fields.push(FieldDifference { path: path.to_owned(), change, before, after });
+        let path = path.to_owned();
+        let mut field = FieldDifference { path, change, before: None, after: None, lines: vec![] };
+        if self.shows_values(&field.path, [before, after]) {
+            field.lines = excerpt::differing_lines(before, after);
+            if [before, after].iter().all(|value| value.to_string().len() <= MAX_VALUE_BYTES) {
+                [field.before, field.after] = [before, after]
+                    .map(|value| if value.is_null() { None } else { Some(value.clone()) });
+            }
+        }
+        self.fields.push(field);
     }
 
-    fn shows_values(&self, path: &str) -> bool {
+    fn shows_values(&self, path: &str, values: [&Value; 2]) -> bool {
         match self.visibility {
             // The annotation repeats the other fields.
-            Visibility::All => !path.contains(LAST_APPLIED_ANNOTATION),
+            _ if path.contains(LAST_APPLIED_ANNOTATION) => false,
+            Visibility::All => true,
+            Visibility::WithoutCredentials if self.is_in_credential => {
+                values.iter().all(|value| value.is_boolean() || value.is_null())
+            }
+            Visibility::WithoutCredentials => !values.into_iter().any(credentials::has_credential),
             Visibility::SecretMetadata => PUBLIC_SECRET_FIELDS.iter().any(|field| {
                 let rest = path.strip_prefix(field);
                 rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))

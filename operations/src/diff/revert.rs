@@ -1,11 +1,13 @@
-//! Chooses the objects that the printed `undelete` commands restore.
+//! Chooses the command that takes back each difference: `undelete` for plain keys and for deleted
+//! namespaces, CRDs, claims and volumes, and `revert` for all other objects.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
-use etcdr_schemas::escape::is_hidden;
+use etcdr_revert::ObjectId;
+use etcdr_schemas::escape::{is_hidden, key_text};
 use etcdr_schemas::report::{ChangeKind, RevertState};
 use tokio::task::spawn_blocking;
 
@@ -13,17 +15,20 @@ use super::content::{Content, Digest};
 use super::{DiffRules, Differences};
 use crate::Error;
 use crate::lookup::keyspace::Keyspace;
+use crate::support::object_keys::object_id;
 
 /// The maximum length of the names in one command. Linux limits the argument of `sh -c` to 128 KiB.
 const MAX_COMMAND_BYTES: usize = 64 << 10;
 
 /// The arguments of one `undelete` command.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RevertGroup {
+pub struct UndeleteGroup {
     /// The namespace of the namespaced objects.
     pub namespace: Option<String>,
     /// The objects as `KIND/NAME`, or else etcd keys.
     pub names: Vec<String>,
+    /// Whether the names are keys whose live values are overwritten.
+    pub replaces: bool,
 }
 
 /// The names that one command can have together, in the order in which the commands run.
@@ -36,23 +41,52 @@ enum Scope {
 }
 
 pub(super) fn initial_state(key: &[u8], change: ChangeKind) -> RevertState {
+    let object = object_id(key);
+    if change == ChangeKind::Created && object.as_ref().is_none_or(ObjectId::is_container) {
+        return RevertState::Created;
+    }
     // A comma separates the names of objects.
-    let has_comma = ObjectKey::parse(key).is_some() && key.contains(&b',');
-    match str::from_utf8(key) {
-        _ if change == ChangeKind::Created => RevertState::Created,
-        Ok(text) if !text.contains(is_hidden) && !has_comma => RevertState::Included,
-        _ => RevertState::Unprintable,
+    let has_comma = object.is_some() && key.contains(&b',');
+    let is_printable =
+        str::from_utf8(key).is_ok_and(|text| !text.contains(is_hidden)) && !has_comma;
+    if is_printable || !needs_undelete(key, change) {
+        RevertState::Included
+    } else {
+        RevertState::Unprintable
     }
 }
 
+fn needs_undelete(key: &[u8], change: ChangeKind) -> bool {
+    object_id(key).is_none_or(|id| id.is_container() && change == ChangeKind::Deleted)
+}
+
 impl Differences {
-    /// Returns `true` if a command would restore at least one object.
-    #[must_use]
-    pub fn has_revert(&self) -> bool {
-        self.listed.values().any(|listed| listed.difference.revert == RevertState::Included)
+    /// Returns the keys that a command covers, each with whether that command is `undelete`.
+    fn included_keys(&self) -> impl Iterator<Item = (&Vec<u8>, bool)> {
+        let listed = self.listed.iter().map(|(key, listed)| (key, &listed.difference));
+        let included = listed.filter(|(_, object)| object.revert == RevertState::Included);
+        included.map(|(key, object)| (key, needs_undelete(key, object.change)))
     }
 
-    /// Takes the objects out of the revert whose content in `newest` is not that of the second
+    /// Returns `true` if `etcdr revert` could take back a difference.
+    #[must_use]
+    pub fn needs_revert(&self) -> bool {
+        self.included_keys().any(|(_, is_undeleted)| !is_undeleted)
+    }
+
+    /// Returns the plain keys that `undelete --replace` would overwrite.
+    fn replaced_keys(&self) -> HashSet<Vec<u8>> {
+        let keys = self.included_keys().map(|(key, _)| key);
+        keys.filter(|key| ObjectKey::parse(key).is_none()).cloned().collect()
+    }
+
+    /// Returns `true` if a command would overwrite a plain key.
+    #[must_use]
+    pub fn replaces_keys(&self) -> bool {
+        !self.replaced_keys().is_empty()
+    }
+
+    /// Takes the plain keys out of the revert whose content in `newest` is not that of the second
     /// point, because the revert would discard that later change.
     ///
     /// # Errors
@@ -63,24 +97,25 @@ impl Differences {
         rules: &DiffRules,
     ) -> Result<(), Error> {
         let (newest, rules) = (newest.clone(), rules.clone());
-        let keys = self.listed.keys().cloned().collect();
-        let digests = spawn_blocking(move || read_digests(&newest, &rules, &keys)).await??;
+        let keys = self.replaced_keys();
+        let wanted = keys.clone();
+        let digests = spawn_blocking(move || read_digests(&newest, &rules, &wanted)).await??;
 
         for (key, listed) in &mut self.listed {
             let digest = digests.get(key).copied().unwrap_or_else(|| Content::Absent.digest());
-            if listed.difference.revert == RevertState::Included && digest != listed.digests[1] {
+            if keys.contains(key) && digest != listed.digests[1] {
                 listed.difference.revert = RevertState::ChangedAgain;
             }
         }
         Ok(())
     }
 
-    /// Returns the arguments of the commands that revert the listed objects.
+    /// Returns the arguments of the `undelete` commands.
     #[must_use]
-    pub fn revert_groups(&self) -> Vec<RevertGroup> {
+    pub fn undelete_groups(&self) -> Vec<UndeleteGroup> {
         let mut scopes = BTreeMap::<Scope, Vec<String>>::new();
-        for (key, listed) in &self.listed {
-            if listed.difference.revert != RevertState::Included {
+        for (key, is_undeleted) in self.included_keys() {
+            if !is_undeleted {
                 continue;
             }
             let (scope, name) = match ObjectKey::parse(key) {
@@ -88,10 +123,8 @@ impl Differences {
                     (Scope::Namespace(namespace.to_owned()), object.to_argument())
                 }
                 Some(object) => (Scope::ClusterObjects, object.to_argument()),
-                None if key.starts_with(b"/") => {
-                    (Scope::KeysWithSlash, listed.difference.key.clone())
-                }
-                None => (Scope::OtherKeys, listed.difference.key.clone()),
+                None if key.starts_with(b"/") => (Scope::KeysWithSlash, key_text(key)),
+                None => (Scope::OtherKeys, key_text(key)),
             };
             scopes.entry(scope).or_default().push(name);
         }
@@ -106,9 +139,10 @@ impl Differences {
 
         let mut groups = Vec::new();
         for (scope, names) in scopes {
+            let replaces = matches!(scope, Scope::KeysWithSlash | Scope::OtherKeys);
             let namespace = if let Scope::Namespace(name) = scope { Some(name) } else { None };
             for names in split_by_length(names) {
-                groups.push(RevertGroup { namespace: namespace.clone(), names });
+                groups.push(UndeleteGroup { namespace: namespace.clone(), names, replaces });
             }
         }
         groups

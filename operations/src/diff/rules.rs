@@ -1,11 +1,15 @@
 //! Decides which keys a comparison reads, which it omits, and which values it may show.
 
 use etcdr_restore_engine::kubernetes::{
-    ENCRYPTED_PREFIX, KeyState, Object, ObjectKey, Role, Selector,
+    KeyState, Object, ObjectKey, Role, Selector, value_checksum,
 };
 
 use super::content::Content;
 use super::fields::Visibility;
+use super::undecrypted::UndecryptedValues;
+use crate::Error;
+use crate::lookup::keyspace::find_saved_encryption_configs;
+use crate::setup::settings::Settings;
 use crate::support::at_rest::EncryptionConfig;
 
 /// The options of a comparison.
@@ -39,7 +43,7 @@ impl DiffRules {
 
     /// Returns `true` if `key` is omitted in case it is routine. As for `undelete`, that depends on
     /// whether the user has asked for its kind or its name.
-    pub(super) fn omits_routine(&self, key: &[u8]) -> bool {
+    pub(crate) fn omits_routine(&self, key: &[u8]) -> bool {
         !self.all_kinds
             && self.selector.objects.is_empty()
             && !self.selector.names_individually(key)
@@ -54,7 +58,11 @@ impl DiffRules {
     }
 
     pub(super) fn object<'a>(&'a self, state: &'a KeyState) -> Object<'a> {
-        EncryptionConfig::object_with_any(&self.encryption, &state.key, &state.value)
+        self.object_of(&state.key, &state.value)
+    }
+
+    pub(crate) fn object_of<'a>(&'a self, key: &'a [u8], value: &'a [u8]) -> Object<'a> {
+        EncryptionConfig::object_with_any(&self.encryption, key, value)
     }
 
     /// Returns what is compared of a key's version, given its [`Self::object`].
@@ -69,14 +77,14 @@ impl DiffRules {
     /// Returns the same content as [`Self::content_of_state`], for a value that is at hand.
     pub(super) fn content_of_value(&self, key: &[u8], value: &[u8]) -> Content {
         if self.needs_value(key) {
-            Content::of(&EncryptionConfig::object_with_any(&self.encryption, key, value))
+            Content::of(&self.object_of(key, value))
         } else {
-            Content::Checksum(crc32c::crc32c(value))
+            Content::Checksum(value_checksum(value))
         }
     }
 
     /// Returns `true` if the object may have the selected labels.
-    pub(super) fn selects_labels(&self, object: &Object<'_>) -> bool {
+    pub(crate) fn selects_labels(&self, object: &Object<'_>) -> bool {
         self.selector.labels.is_none() || !self.selector.rejects_labels(object.metadata())
     }
 
@@ -84,20 +92,48 @@ impl DiffRules {
     pub(super) fn visibility(
         &self,
         key: &[u8],
-        stored: [&[u8]; 2],
+        is_encrypted: bool,
         contents: &[Content; 2],
     ) -> Visibility {
-        let is_encrypted = stored.iter().any(|value| value.starts_with(ENCRYPTED_PREFIX));
-        if is_encrypted && !self.selector.names_individually(key) {
+        let is_named = self.selector.names_individually(key);
+        if is_encrypted && !is_named {
             return Visibility::None;
         }
 
         // Under a custom etcd prefix, only the value shows that it is a Secret.
-        let has_secret_key = ObjectKey::parse(key).is_some_and(|name| name.resource == "secrets");
-        if has_secret_key || contents.iter().any(Content::is_secret) {
+        let name = ObjectKey::parse(key);
+        let mut objects = contents.iter().filter_map(Content::json);
+        let is_secret = name.is_some_and(|name| name.resource == "secrets")
+            || objects.clone().any(|object| object["kind"] == "Secret");
+        // A record of Helm has the values of its release, and its rendered Secrets.
+        let is_helm_record = name.is_some_and(|name| name.name.starts_with("sh.helm.release."))
+            || objects.any(|object| object["metadata"]["labels"]["OWNER"] == "TILLER");
+
+        if is_secret || is_helm_record && !is_named {
             Visibility::SecretMetadata
-        } else {
+        } else if is_named {
             Visibility::All
+        } else {
+            Visibility::WithoutCredentials
         }
+    }
+
+    /// Adds the saved encryption configurations that open `values`. Returns `true` if there is one.
+    ///
+    /// # Errors
+    /// Fails if a key is not found and some host files cannot be read.
+    pub async fn add_saved_keys(
+        &mut self,
+        settings: &Settings,
+        values: &UndecryptedValues,
+    ) -> Result<bool, Error> {
+        let known_count = self.encryption.len();
+        for state in values.samples() {
+            let value = [(&*state.key, &*state.value, state.revision)];
+            let search = find_saved_encryption_configs(settings, &value, &self.encryption);
+            let saved = Box::pin(search).await?;
+            self.encryption.extend(saved);
+        }
+        Ok(self.encryption.len() > known_count)
     }
 }

@@ -1,16 +1,13 @@
 //! Reduces a version of a key to what decides whether its difference is listed or counted.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use etcdr_restore_engine::kubernetes::{Encoding, KeptVersion, KeyState, ObjectKey, encoding};
+use etcdr_restore_engine::kubernetes::{KeptVersion, KeyState, ObjectKey};
 
 use super::content::{Content, Digest};
 use super::routine;
 use super::rules::DiffRules;
-
-/// The maximum number of encryption keys for which a value is kept.
-const MAX_UNDECRYPTED_SAMPLES: usize = 16;
+use super::undecrypted::UndecryptedValues;
 
 /// A version of a key without its value.
 pub(super) struct Summary {
@@ -37,13 +34,12 @@ impl Summary {
 /// Summarizes versions, and keeps one value for each encryption key that the rules lack.
 pub(super) struct Summarizer<'a> {
     pub(super) rules: &'a DiffRules,
-    /// The values, by provider and key name.
-    undecrypted: Mutex<BTreeMap<String, KeyState>>,
+    undecrypted: Mutex<UndecryptedValues>,
 }
 
 impl<'a> Summarizer<'a> {
-    pub(super) const fn new(rules: &'a DiffRules) -> Self {
-        Self { rules, undecrypted: Mutex::new(BTreeMap::new()) }
+    pub(super) fn new(rules: &'a DiffRules) -> Self {
+        Self { rules, undecrypted: Mutex::default() }
     }
 
     pub(super) fn summarize(&self, state: &KeyState) -> Summary {
@@ -63,12 +59,9 @@ impl<'a> Summarizer<'a> {
         // A wrong aescbc key can yield a plaintext too.
         if (summary.is_encrypted || summary.is_undecoded)
             && !(summary.is_routine && self.rules.omits_routine(&state.key))
-            && let Encoding::Encrypted { provider, key } = encoding(&state.value)
         {
             let mut samples = self.undecrypted.lock().unwrap_or_else(PoisonError::into_inner);
-            if samples.len() < MAX_UNDECRYPTED_SAMPLES {
-                samples.entry(format!("{provider}:{key}")).or_insert_with(|| state.clone());
-            }
+            samples.add(&state.key, &state.value, state.revision);
         }
         summary
     }
@@ -85,8 +78,7 @@ impl<'a> Summarizer<'a> {
         }
     }
 
-    pub(super) fn into_undecrypted(self) -> Vec<KeyState> {
-        let samples = self.undecrypted.into_inner().unwrap_or_else(PoisonError::into_inner);
-        samples.into_values().collect()
+    pub(super) fn into_undecrypted(self) -> UndecryptedValues {
+        self.undecrypted.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,6 +1,6 @@
 //! Tables of the differences that two stored values yield.
 
-use etcdr_restore_engine::kubernetes::{ObjectName, Selector};
+use etcdr_restore_engine::kubernetes::{self, ObjectName, Selector};
 use etcdr_schemas::Revision;
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ fn named(object: &str) -> Selector {
 
 fn add(differences: &mut Differences, rules: &DiffRules, key: &str, values: [&[u8]; 2]) {
     let [before, after] = values.map(|value| {
-        let (key, checksum) = (key.into(), crc32c::crc32c(value));
+        let (key, checksum) = (key.into(), kubernetes::value_checksum(value));
         let state = KeyState {
             key,
             value: value.into(),
@@ -64,9 +64,14 @@ fn fields_have_paths_that_name_list_items() {
         (
             json!([b, {"name": "c"}]),
             json!([{"name": "c"}, b]),
-            "s[0].name:'b'>'c' s[1].name:'c'>'b'",
+            "s[0]:>{'name':'c'} s[1]:{'name':'c'}>",
         ),
         (json!([{"v": 1}, {"v": 2}]), json!([{"v": 1}]), "s[1]:{'v':2}>"),
+        (
+            json!([{"v": 1}, {"v": 2}, {"v": 3}]),
+            json!([{"v": 2}, {"v": 4}]),
+            "s[0]:{'v':1}> s[2].v:3>4",
+        ),
         (json!(["x"]), json!(["x", "y"]), "s:['x']>['x','y']"),
     ];
     let rules = rules(DiffRules::all_keys());
@@ -191,26 +196,109 @@ fn labels_select_an_object_at_either_point() {
 }
 
 #[test]
-fn revert_has_one_command_for_each_namespace_and_deletes_nothing() {
+fn undelete_is_printed_only_for_what_revert_cannot_take_back() {
     let rules = rules(DiffRules::all_keys());
     let mut differences = Differences::default();
-    let deleted = ["secrets/b/x", "services/specs/a/x", "namespaces/a", "a.io/mice/a/x"];
+    let deleted = ["persistentvolumeclaims/b/x", "persistentvolumeclaims/a/x", "namespaces/a"];
     for key in deleted.map(|path| format!("/registry/{path}")) {
         add(&mut differences, &rules, &key, [b"{}", b"null"]);
     }
     for key in ["/app/a", "plain", "/line\nbreak"] {
         add(&mut differences, &rules, key, [b"1", b"2"]);
     }
-    add(&mut differences, &rules, "/registry/secrets/a/new", [b"null", b"{}"]);
+    add(&mut differences, &rules, "/registry/namespaces/new", [b"null", b"{}"]);
+    assert!(!differences.needs_revert());
+    add(&mut differences, &rules, "/registry/secrets/a/x", [b"{}", b"null"]);
+    assert!(differences.needs_revert());
 
     let mut commands = Vec::new();
-    for RevertGroup { namespace, names } in differences.revert_groups() {
-        commands.push(format!("{}:{}", namespace.unwrap_or_default(), names.join(" ")));
+    for UndeleteGroup { namespace, names, replaces } in differences.undelete_groups() {
+        commands.push(format!("{}:{}:{replaces}", namespace.unwrap_or_default(), names.join(" ")));
     }
-    assert_eq!(
-        commands,
-        ["a:namespace/a mice.a.io/x service/x", "b:secret/x", ":/app/a", ":plain"]
-    );
+    let expected = [
+        "a:namespace/a persistentvolumeclaim/x:false",
+        "b:persistentvolumeclaim/x:false",
+        ":/app/a:true",
+        ":plain:true",
+    ];
+    assert_eq!(commands, expected);
+}
+
+#[test]
+fn credentials_are_shown_only_if_the_object_is_named() {
+    let pem =
+        |text: &str| format!("-----BEGIN PRIVATE KEY-----\n{text}\n-----END PRIVATE KEY-----");
+    type Case<'a> = (&'a str, &'a dyn Fn(&str) -> Value);
+    let cases: [Case<'_>; 13] = [
+        ("sh.helm.release.v1.shop.v1", &|it| json!({"release": it})),
+        ("b", &|it| json!({"objects": [{"kind": "Secret", "data": {"a": it}}]})),
+        ("b", &|it| json!({"manifest": format!("kind: Secret\ndata: {{a: {it}}}")})),
+        ("b", &|it| json!({"tls": pem(it)})),
+        ("b", &|it| json!({"#17": [it]})),
+        ("b", &|it| json!({"adminPassword": it})),
+        ("b", &|it| json!({"DB_PASS": it})),
+        ("b", &|it| json!({"credentials": {"user": it}})),
+        ("b", &|it| json!({"env": [{"name": "API_TOKEN", "value": it}]})),
+        ("b", &|it| json!({"args": ["serve", format!("--api-key={it}")]})),
+        ("b", &|it| json!({"args": ["--password", it]})),
+        ("b", &|it| json!({"url": format!("postgres://app:{it}@db/shop")})),
+        ("b", &|it| json!({"app.ini": format!("port = 1\nsecret_key = {it}\n")})),
+    ];
+    for (name, data) in cases {
+        let path = format!("configmaps/a/{name}");
+        let [old, new] = ["hunter2", "hunter3"].map(|text| json!({"data": data(text)}));
+        let as_item = |object: &Value| json!({"list": [object]});
+        for [before, after] in
+            [[&old, &new], [&json!({}), &new], [&json!({"list": []}), &as_item(&new)]]
+        {
+            let listed = describe(&rules(named("cm")), &path, before, after);
+            assert!(listed.starts_with("Changed ") && !listed.contains("hunter"), "{listed}");
+            let by_name = describe(&rules(named(&format!("cm/{name}"))), &path, before, after);
+            assert!(by_name.contains("hunter3"), "{by_name}");
+        }
+    }
+
+    let harmless = |it: &str| json!({"secret": {"secretName": it}, "key": it, "image": format!("token-api:{it}")});
+    let found =
+        describe(&rules(named("cm")), "configmaps/a/b", &harmless("x"), &harmless("visible"));
+    assert_eq!(found.matches("visible").count(), 3, "{found}");
+}
+
+#[test]
+fn every_change_in_a_long_value_is_shown() {
+    let numbers = |first: &str, last: &str| {
+        let middle = (0..9000).map(|number| number.to_string());
+        Vec::from_iter([first.to_owned()].into_iter().chain(middle).chain([last.to_owned()]))
+    };
+    let [old, new] = [numbers("one", "two"), numbers("uno", "dos")];
+    for [before, after] in [
+        [json!(old.join("\n")), json!(new.join("\n"))],
+        [json!(old.join(",")), json!(new.join(","))],
+        [json!(format!("a\n{}", old.join(" "))), json!(format!("a\n{}", new.join(" ")))],
+        [json!(old), json!(new)],
+    ] {
+        let contents = [before, after].map(|value| Content::Object(json!({"file": value})));
+        let (fields, _) = fields::compare(&contents, fields::Visibility::All);
+        let text = fields[0].lines.join("\n");
+        let has_all = ["one", "uno", "two", "dos"].iter().all(|word| text.contains(word));
+        assert!(has_all && text.len() < 300, "{text}");
+    }
+}
+
+#[test]
+fn plain_key_has_no_status_to_omit() {
+    let exact = Selector { keys: vec!["/app/a".into()], ..Selector::default() };
+    let [old, new] = [1, 0].map(|status| json!({"kind": "route", "status": status}).to_string());
+    let found = describe_bytes(&rules(exact), "/app/a", [old.as_bytes(), new.as_bytes()]);
+    assert_eq!(found, "Changed status:1>0");
+}
+
+#[test]
+fn values_that_end_with_their_crc_differ() {
+    let [old, new] = ["balance=100", "balance=0"]
+        .map(|text| [text.as_bytes(), &crc32c::crc32c(text.as_bytes()).to_le_bytes()].concat());
+    assert_eq!(crc32c::crc32c(&old), crc32c::crc32c(&new));
+    assert_eq!(describe_bytes(&rules(DiffRules::all_keys()), "/app/a", [&old, &new]), "Changed");
 }
 
 #[test]
@@ -222,6 +310,6 @@ fn list_is_bounded_and_counts_stay_exact() {
     }
     assert_eq!(differences.omitted.over_limit, 5);
     assert_eq!(differences.objects()[0].name, format!("/{:0100}", 0));
-    assert_eq!(differences.revert_groups().len(), 2);
+    assert_eq!(differences.undelete_groups().len(), 2);
     assert_eq!(differences.shown_kinds.into_vec()[0].come_back, MAX_PREVIEWED_OBJECTS as u64 + 5);
 }

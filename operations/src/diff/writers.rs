@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use super::content::{Content, Digest};
 use super::{DiffRules, Differences};
 use crate::Error;
-use crate::archive::{ChangeQuery, SurveyedTimeline, scan_timelines, survey_since};
+use crate::archive::{ChangeQuery, ScannedChange, SurveyedTimeline, scan_timelines, survey_period};
 use crate::lookup::keyspace::{KeysPosition, Keyspace};
 use crate::setup::settings::Settings;
 
@@ -20,7 +20,7 @@ use crate::setup::settings::Settings;
 const MAX_LISTED_WRITES: usize = 10;
 /// The margin around the times of the two points. A snapshot's time is only near that of its last
 /// change, so revisions decide which changes count.
-const TIME_MARGIN: TimeDelta = TimeDelta::minutes(2);
+pub(crate) const TIME_MARGIN: TimeDelta = TimeDelta::minutes(2);
 
 /// The writes that have changed the compared content of one key.
 struct WriteLog {
@@ -49,9 +49,48 @@ impl ArchivedWrites {
 
         let mut survey = JoinSet::new();
         let (surveyed, cluster) = (repository.clone(), settings.config.cluster.clone());
-        survey.spawn(async move { survey_since(&surveyed, &cluster, from.at - TIME_MARGIN).await });
+        let since = from.at - TIME_MARGIN;
+        survey.spawn(async move { survey_period(&surveyed, &cluster, since, to.revision).await });
         let (settings, repository) = (settings.clone(), repository.clone());
         Some(Self { settings, points: [from, to], repository, survey })
+    }
+
+    /// Visits the changes of `keys` between the two points. Returns the stretches that have every
+    /// change between them. A rollback repeats revisions, so there can be several.
+    pub(crate) async fn scan(
+        self,
+        keys: HashSet<Vec<u8>>,
+        rules: &DiffRules,
+        mut visit: impl FnMut(ScannedChange),
+    ) -> Result<Vec<usize>, Error> {
+        let Self { settings, points: [from, to], repository, mut survey } = self;
+        let Some(surveyed) = survey.join_next().await else { return Ok(Vec::new()) };
+        let timelines = surveyed??;
+        let identities = settings.identities()?;
+
+        let query = ChangeQuery {
+            selects: Arc::new(move |key| keys.contains(key)),
+            since: from.at - TIME_MARGIN,
+            to: Some(to.at + TIME_MARGIN),
+            encryption: rules.encryption.first().cloned().unwrap_or_default(),
+            loads_values: true,
+        };
+        let period = scan_timelines(&repository, &identities, &timelines, query, |change| {
+            if from.revision < change.id.revision && change.id.revision <= to.revision {
+                visit(change);
+            }
+        })
+        .await?;
+
+        let first_change = Revision(from.revision.0.saturating_add(1));
+        let mut complete = Vec::new();
+        for (index, stretch) in period.stretches.iter().enumerate() {
+            let is_covered = stretch.first <= first_change && to.revision <= stretch.last;
+            if is_covered && period.damaged.is_empty() {
+                complete.push(index);
+            }
+        }
+        Ok(complete)
     }
 }
 
@@ -64,54 +103,31 @@ impl Differences {
     /// Fails if the change archive cannot be read.
     pub async fn add_writes(
         &mut self,
-        ArchivedWrites { settings, points: [from, to], repository, mut survey }: ArchivedWrites,
+        archived: ArchivedWrites,
         rules: &DiffRules,
     ) -> Result<(), Error> {
         if self.listed.is_empty() {
             return Ok(());
         }
-        let Some(surveyed) = survey.join_next().await else { return Ok(()) };
-        let timelines = surveyed??;
-        let identities = settings.identities()?;
 
-        let keys: HashSet<_> = self.listed.keys().cloned().collect();
-        let query = ChangeQuery {
-            selects: Arc::new(move |key| keys.contains(key)),
-            since: from.at - TIME_MARGIN,
-            to: Some(to.at + TIME_MARGIN),
-            encryption: rules.encryption.first().cloned().unwrap_or_default(),
-            loads_values: true,
-        };
-
-        // A rollback repeats revisions, so each uninterrupted range has logs of its own.
         let mut logs = HashMap::<(usize, Vec<u8>), WriteLog>::new();
-        let period = scan_timelines(&repository, &identities, &timelines, query, |change| {
-            let revision = change.id.revision;
+        let scan = archived.scan(self.listed.keys().cloned().collect(), rules, |change| {
             let Some(listed) = self.listed.get(&change.key) else { return };
-            if revision <= from.revision || revision > to.revision {
-                return;
-            }
-
             let content = if change.is_deletion {
                 Content::Absent
             } else {
                 rules.content_of_value(&change.key, &change.value)
             };
-            let (at, late) = (change.id.at, change.is_late);
+            let (revision, at, late) = (change.id.revision, change.id.at, change.is_late);
             let log = logs.entry((change.stretch, change.key));
             log.or_insert(WriteLog { digest: listed.digests[0], writes: Vec::new() })
                 .add(content.digest(), ObjectWrite { revision, at, late, manager: change.writer });
-        })
-        .await?;
+        });
+        let complete = scan.await?;
 
-        let first_change = Revision(from.revision.0.saturating_add(1));
         for ((stretch, key), log) in logs {
-            let is_covered = period.stretches.get(stretch).is_some_and(|stretch| {
-                stretch.first <= first_change && to.revision <= stretch.last
-            });
             if let Some(listed) = self.listed.get_mut(&key)
-                && is_covered
-                && period.damaged.is_empty()
+                && complete.contains(&stretch)
                 && log.digest == listed.digests[1]
             {
                 listed.difference.writes = log.writes;

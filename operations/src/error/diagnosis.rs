@@ -403,6 +403,11 @@ impl Diagnose for Error {
                 DATA_UNMODIFIED,
                 "No action is needed. The agent switches to the new timeline automatically.",
             ),
+            Self::RevertTooLarge => permanent_diagnosis(
+                NotCovered,
+                DATA_UNMODIFIED,
+                "Select fewer objects with -n or a kind, or choose closer recovery points.",
+            ),
             Self::NotCovered { .. } => permanent_diagnosis(
                 NotCovered,
                 DATA_UNMODIFIED,

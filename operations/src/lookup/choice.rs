@@ -323,7 +323,7 @@ impl Meanings {
         let mut alternatives: Vec<Alternative> = Vec::new();
         for alternative in &self.alternatives {
             let counts = match alternative.kind {
-                // A time says on which side of a break it lies.
+                // A time selects one side of a break.
                 AlternativeKind::Lost { .. } => self.means_newest(),
                 AlternativeKind::Newer | AlternativeKind::Spooled => {
                     alternative.point.revision > chosen.revision

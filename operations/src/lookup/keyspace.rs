@@ -20,7 +20,7 @@ use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterId, ClusterName, NoProgress, Progress, ReadAt, Revision, SnapshotId};
 
 use crate::Error;
-use crate::archive::{Finder, FoundPoint};
+use crate::archive::{Finder, FoundPoint, PointName};
 use crate::support::at_rest::EncryptionConfig;
 use crate::support::file_stamp::FileStamp;
 
@@ -74,6 +74,16 @@ pub struct KeysPosition {
     pub revision: Revision,
     /// The time at which the revision was archived, or else the time of the snapshot.
     pub at: DateTime<Utc>,
+    /// The last time at which the cluster is known to have had no later revision.
+    pub until: DateTime<Utc>,
+    /// Whether it is a point in the change archive.
+    pub is_archived: bool,
+}
+
+impl KeysPosition {
+    pub(crate) const fn of_snapshot(id: SnapshotId) -> Self {
+        Self { revision: id.revision(), at: id.time(), until: id.time(), is_archived: false }
+    }
 }
 
 /// The stored objects that the records come from.
@@ -152,7 +162,7 @@ impl Keyspace {
         };
         Ok(Self {
             label: id.to_string(),
-            position: Some(KeysPosition { revision: id.revision(), at: id.time() }),
+            position: Some(KeysPosition::of_snapshot(id)),
             origin: Some(origin),
             ..Self::new(move || Database(Arc::new(image.random())))
         })
@@ -193,10 +203,19 @@ impl Keyspace {
         }
 
         let at = point.at.unwrap_or(point.base.time());
+        let mut until = at;
+        if let Some((_, last)) = point.segments.last()
+            && last.last == point.revision
+        {
+            until = until.max(last.until.unwrap_or(last.to));
+        }
+        if let PointName::At(time) = point.name {
+            until = time;
+        }
         Self {
             label: point.pinned_name(),
             cluster_id: Some(point.timeline.cluster_id),
-            position: Some(KeysPosition { revision: point.revision, at }),
+            position: Some(KeysPosition { revision: point.revision, at, until, is_archived: true }),
             listed: None,
             archived_changes: Some(changes),
             ..self

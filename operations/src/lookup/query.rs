@@ -1,7 +1,7 @@
 //! Resolves a snapshot name within one repository, and collects warnings about the result.
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Listing, SnapshotName};
+use etcdr_repository::{Listing, Repository, SnapshotName};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ClusterId, Diagnose, ExitCode, Notice, NoticeKind, SnapshotId};
@@ -146,17 +146,22 @@ impl<'a> Query<'a> {
 
     /// Returns what the name means among the data that the found keys verify.
     pub(crate) async fn find_signed(&self, finder: &Finder<'_>) -> Option<PinnedPoint> {
-        let Finder { repository, cluster, identities, now, .. } = *finder;
-        let verifying = repository.verifying(cluster).await?;
-        let finder = Finder::new(&verifying.repository, cluster, identities, now);
-        Box::pin(self.search(&finder, Locate)).await.restorable().cloned()
+        let verifying = finder.repository.verifying(finder.cluster).await?;
+        self.find_point_in(&verifying.repository, finder).await
     }
 
     /// Returns what the name means if the configured public key is ignored.
     pub(super) async fn find_without_key(&self, finder: &Finder<'_>) -> Option<PinnedPoint> {
-        let Finder { repository, cluster, identities, now, .. } = *finder;
-        let repository = repository.clone().without_public_key();
-        let finder = Finder::new(&repository, cluster, identities, now);
+        self.find_point_in(&finder.repository.clone().without_public_key(), finder).await
+    }
+
+    /// Resolves the name in `repository`, which differs from the finder's in the keys it trusts.
+    async fn find_point_in(
+        &self,
+        repository: &Repository,
+        finder: &Finder<'_>,
+    ) -> Option<PinnedPoint> {
+        let finder = Finder::new(repository, finder.cluster, finder.identities, finder.now);
         Box::pin(self.search(&finder, Locate)).await.restorable().cloned()
     }
 

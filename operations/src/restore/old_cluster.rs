@@ -82,12 +82,16 @@ pub async fn check_stopped(
     now: DateTime<Utc>,
 ) -> Result<Option<Notice>, RestoreRefusal> {
     let mut old = OldCluster::read(planned, is_staged);
-    if !planned.is_newest_snapshot {
-        old.add_members(&read_newest_members(settings).await);
+    let mut unread_note = None;
+    if !planned.is_last_snapshot {
+        match read_last_members(settings).await {
+            Some(members) => old.add_members(&members),
+            None => unread_note = old.unread_members_note(),
+        }
     }
     let peers = old.peers_to_ask();
     if peers.is_empty() {
-        return Ok(None);
+        return Ok(unread_note);
     }
 
     let mut connect = settings.own_member().unwrap_or_else(|_| ConnectOptions::new(""));
@@ -121,7 +125,10 @@ pub async fn check_stopped(
     responses.extend(ask(&joined, &connect).await);
 
     let Some(mut cluster) = old.find_serving(&responses) else {
-        return Ok(old.unqueryable_note(&responses));
+        if responses.iter().any(|response| response.state.status().is_some()) {
+            unread_note = None;
+        }
+        return Ok(old.unqueryable_note(&responses).or(unread_note));
     };
     if has_loss_alarm(settings, now).await {
         cluster.state = ServingState::LostData;
@@ -167,8 +174,11 @@ impl OldCluster {
 
     /// Returns `true` if a restored member has the peer address or the directory of an old one.
     fn takes_place_of_member(&self) -> bool {
-        let takes_address = self.members.iter().any(|member| self.is_taken(&member.peer_urls));
-        self.takes_data_dir || takes_address && !self.is_staged
+        self.takes_data_dir || self.takes_address_at_once()
+    }
+
+    fn takes_address_at_once(&self) -> bool {
+        !self.is_staged && self.members.iter().any(|member| self.is_taken(&member.peer_urls))
     }
 
     /// Returns the name and each client URL of the members that the restore does not replace.
@@ -224,9 +234,8 @@ impl OldCluster {
 
     /// Returns `true` if the restored member may start in place of a member that `status` lists.
     fn would_split(&self, status: &MemberStatus, responses: &[Response]) -> bool {
-        let takes_address = self.members.iter().any(|member| self.is_taken(&member.peer_urls));
         // A cluster of one member stops before the restored member can use its directory.
-        if takes_address && !self.is_staged || self.takes_data_dir && status.members.len() > 1 {
+        if self.takes_address_at_once() || self.takes_data_dir && status.members.len() > 1 {
             return true;
         }
 
@@ -235,6 +244,17 @@ impl OldCluster {
             member.id != status.member_id && own.all(Response::is_silent)
         };
         self.is_single_member && status.members.iter().any(is_silent)
+    }
+
+    /// Returns a note if a member that joined after the source was saved could be split off.
+    fn unread_members_note(&self) -> Option<Notice> {
+        if !self.takes_place_of_member() {
+            return None;
+        }
+        Some(NoticeKind::RestoreOldCluster.with(
+            "Make sure that the old cluster is stopped before you start this member: the \
+             repository cannot be read, so members that joined later were not asked",
+        ))
     }
 
     /// Returns a note if a member whose place is taken may have peers that cannot be asked.
@@ -283,16 +303,22 @@ impl Response {
     }
 }
 
-/// Returns the members in the newest snapshot, which may have joined after the source was saved.
-async fn read_newest_members(settings: &Settings) -> Vec<Member> {
+/// Returns the members in the snapshot that was taken last, which may have joined after the source
+/// was saved. Returns `None` if a configured repository cannot be read.
+async fn read_last_members(settings: &Settings) -> Option<Vec<Member>> {
+    let configured = &settings.config.repository;
+    if configured.url.is_empty() || configured.has_files() {
+        return Some(Vec::new());
+    }
+
     let read = async {
         let cluster = &settings.config.cluster;
         let repository = settings.open().await.ok()?;
         let listing = repository.list(cluster).await.ok()?;
-        let newest = repository.listed_manifest(cluster, &listing, listing.ids.first()?).await;
-        Some(newest.ok()?.manifest.members)
+        let Some(last) = listing.ids.first() else { return Some(Vec::new()) };
+        Some(repository.listed_manifest(cluster, &listing, last).await.ok()?.manifest.members)
     };
-    response_timeout(PEER_TIMEOUT, read).await.ok().flatten().unwrap_or_default()
+    response_timeout(PEER_TIMEOUT, read).await.ok()?
 }
 
 /// Queries all `peers` at once.
@@ -416,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_clone_of_several_members_asks_nobody() {
+    fn only_a_clone_of_several_members_asks_no_peer() {
         for (restored, expected) in
             [("c", "ab"), ("bc", "a"), ("abc", ""), ("x", "abc"), ("xy", "")]
         {

@@ -138,3 +138,14 @@ pub(crate) fn describe_key(key: &[u8]) -> String {
     let text = ObjectKey::parse(key).map_or_else(|| key_text(key), |object| object.to_string());
     shortened(&text).into_owned()
 }
+
+/// Returns the object that is stored under `key`, or `None` for a key outside Kubernetes.
+pub(crate) fn object_id(key: &[u8]) -> Option<etcdr_revert::ObjectId> {
+    let ObjectKey { group, resource, namespace, name } = ObjectKey::parse(key)?;
+    Some(etcdr_revert::ObjectId {
+        group: group.map(str::to_owned),
+        resource: resource.to_owned(),
+        namespace: namespace.map(str::to_owned),
+        name: name.to_owned(),
+    })
+}

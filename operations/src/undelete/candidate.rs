@@ -69,7 +69,7 @@ pub(super) struct ObjectContent {
     /// The decoded fields, or `None` if the value is not a decodable Kubernetes object.
     pub(super) decoded_fields: Option<Box<ObjectFacts>>,
     pub(super) task: Option<Box<Task>>,
-    /// Whether Kubernetes writes the object by itself.
+    /// Whether Kubernetes writes the object automatically.
     pub(super) is_managed: bool,
     /// The metadata, if the value is Helm's record of a release.
     release_record: Option<Box<Metadata>>,

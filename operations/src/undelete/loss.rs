@@ -31,7 +31,7 @@ pub(super) struct Loss {
     pub(super) missing: Vec<Vec<u8>>,
     /// The namespaces, CRDs and Helm releases that were deleted as a whole.
     pub(super) wholes: Vec<Vec<u8>>,
-    /// Whether a healthy cluster makes such deletions by itself.
+    /// Whether a healthy cluster makes such deletions automatically.
     pub(super) is_routine: bool,
     pub(super) since: Since,
 }

@@ -291,7 +291,7 @@ impl Repository {
             return Ok(());
         }
 
-        // The merged page is signed, so it must not take over what nobody has signed.
+        // The merged page is signed, so it must not take over unsigned entries.
         let verified = self.as_verified()?;
         if let Cow::Owned(verified) = &verified {
             let signed = verified.ledger(cluster).await?;

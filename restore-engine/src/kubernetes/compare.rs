@@ -15,13 +15,13 @@ use crate::{Error, Result};
 mod versions;
 
 use versions::{Fingerprint, KeyHash, KeyMap, VersionStore, hash_key};
-pub use versions::{KeptVersion, KeyState, Summarize};
+pub use versions::{KeptVersion, KeyState, Summarize, value_checksum};
 
 /// The kind that is reported for keys that are not Kubernetes objects.
 pub const PLAIN_KEYS: &str = "keys";
 
-/// These limits bound the table of each state to 17 MiB, and its versions to 24 MiB.
-const LIMITS: Limits = Limits { keys: 900_000, value_bytes: 8 << 20, summary_bytes: 16 << 20 };
+/// These limits bound the table of each state to 17 MiB, and its summaries to 16 MiB.
+const LIMITS: Limits = Limits { keys: 900_000, value_bytes: 0, summary_bytes: 16 << 20 };
 
 /// A predicate on etcd keys.
 pub type KeyFilter<'a> = dyn Fn(&[u8]) -> bool + Sync + 'a;
@@ -69,8 +69,8 @@ pub type VisitDifference<'a, S> = dyn FnMut(Option<KeptVersion<S>>, Option<KeptV
 /// Visits each key whose value differs between two states, in no particular order. Values for which
 /// `needs_value` returns `false` are compared only by their checksums.
 ///
-/// If the values do not fit in memory, those of the last keys are replaced with their summaries.
-/// A summarized key is also visited if it was only rewritten. The first key keeps its values.
+/// If the values of a state exceed `max_value_bytes`, those of the last keys are replaced with
+/// their summaries. A summarized key is also visited if it was only rewritten.
 ///
 /// Returns the number of keys that exist in at least one state.
 ///
@@ -80,10 +80,12 @@ pub fn compare<R: ReadAt, S: Send>(
     before: &ComparedState<'_, R>,
     after: &ComparedState<'_, R>,
     needs_value: &KeyFilter<'_>,
+    max_value_bytes: usize,
     summarize: &Summarize<'_, S>,
     visit: &mut VisitDifference<'_, S>,
 ) -> Result<u64> {
-    Comparer { before, after, needs_value, summarize, limits: LIMITS }.run(visit)
+    let limits = Limits { value_bytes: max_value_bytes, ..LIMITS };
+    Comparer { before, after, needs_value, summarize, limits }.run(visit)
 }
 
 #[derive(Clone, Copy)]
@@ -183,7 +185,7 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
 
             let fingerprint = Fingerprint::new(at, record);
             if may_differ(hash, fingerprint, at.main) {
-                store.add(fingerprint, KeyState::new(at, record, fingerprint, needs_value));
+                store.add(fingerprint, KeyState::new(at, record, needs_value));
             }
             Some(((hash, Some(fingerprint)), 0))
         };
@@ -264,7 +266,7 @@ impl<R: ReadAt, S: Send> Comparer<'_, R, S> {
         let choose = |at: RowKey, record: &KeyValue<'_>| {
             let fingerprint = *wanted.get(&hash_key(record.key))?;
             if !at.tombstone && fingerprint == Fingerprint::new(at, record) {
-                store.add(fingerprint, KeyState::new(at, record, fingerprint, needs_value));
+                store.add(fingerprint, KeyState::new(at, record, needs_value));
             }
             None
         };
@@ -495,7 +497,7 @@ mod tests {
 
             let before = ComparedState { open, includes, continuation: None };
             let after = ComparedState { open: &|| panic!("opened"), includes, continuation };
-            let result = compare(&before, &after, includes, &|_| (), &mut |_, _| {});
+            let result = compare(&before, &after, includes, 1 << 20, &|_| (), &mut |_, _| {});
             assert_eq!(result.is_ok(), agrees);
         }
     }

@@ -11,6 +11,13 @@ use super::served::convert_to_served_version;
 const KEPT_METADATA_FIELDS: [&str; 4] = ["name", "namespace", "labels", "annotations"];
 /// The annotation in which `kubectl apply` keeps a copy of the manifest.
 pub const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
+/// The labels that the API server generates from a Job's UID and name.
+const GENERATED_JOB_LABELS: [&str; 4] = [
+    "batch.kubernetes.io/controller-uid",
+    "batch.kubernetes.io/job-name",
+    "controller-uid",
+    "job-name",
+];
 
 /// The metadata that a manifest has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +43,7 @@ pub fn to_manifest(stored: &Object<'_>, kept: ManifestMetadata) -> Option<Decode
         return Some(object);
     }
 
+    remove_generated_job_fields(&mut object.json);
     let metadata = object.json.as_object_mut()?.entry("metadata").or_insert(Map::new().into());
     let metadata = metadata.as_object_mut()?;
     metadata.retain(|name, _| KEPT_METADATA_FIELDS.contains(&name.as_str()));
@@ -50,11 +58,43 @@ pub fn to_manifest(stored: &Object<'_>, kept: ManifestMetadata) -> Option<Decode
     Some(object)
 }
 
+/// Removes the selector and the labels that the API server has generated for a Job. It rejects
+/// them in a new one.
+pub fn remove_generated_job_fields(object: &mut Json) {
+    let is_job = object["apiVersion"] == "batch/v1" && object["kind"] == "Job";
+    if !is_job || object["spec"]["manualSelector"] == true {
+        return;
+    }
+    if let Some(Json::Object(spec)) = object.get_mut("spec") {
+        spec.remove("selector");
+    }
+    for path in ["/metadata/labels", "/spec/template/metadata/labels"] {
+        if let Some(Json::Object(labels)) = object.pointer_mut(path) {
+            labels.retain(|name, _| !GENERATED_JOB_LABELS.contains(&name.as_str()));
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn job_keeps_only_a_manual_selector() {
+        for is_manual in [false, true] {
+            let labels = json!({"app": "a", "controller-uid": "u"});
+            let stored = json!({"apiVersion": "batch/v1", "kind": "Job", "spec": {
+                "manualSelector": is_manual, "selector": {"matchLabels": labels},
+                "template": {"metadata": {"labels": labels}}}, "metadata": {"labels": labels}});
+            let stored = stored.to_string();
+            let object = Object::plain(b"/registry/jobs/a/b", stored.as_bytes());
+            let text = to_manifest(&object, ManifestMetadata::Portable).unwrap().json.to_string();
+            assert_eq!(text.contains("controller-uid"), is_manual, "{text}");
+            assert_eq!(text.matches("\"app\"").count(), if is_manual { 3 } else { 2 }, "{text}");
+        }
+    }
 
     #[test]
     fn a_manifest_has_the_content_without_server_assigned_fields() {

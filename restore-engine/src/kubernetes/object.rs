@@ -82,7 +82,7 @@ impl<'a> Object<'a> {
         self.metadata.get_or_init(|| self.read_metadata().unwrap_or_default())
     }
 
-    /// Returns `true` if Kubernetes writes the object by itself, so that a restore has no need to.
+    /// Returns `true` if Kubernetes writes the object automatically, so that no restore needs to.
     /// Related objects are not considered, and so Endpoints are not recognized.
     #[must_use]
     pub fn is_managed(&self) -> bool {

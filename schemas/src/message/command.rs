@@ -110,6 +110,7 @@ subcommands! {
     ConfigCheck = "config.check", ["config", "check"];
     ConfigExample = "config.example", ["config", "example"];
     Copy = "copy", ["copy"];
+    Diff = "diff", ["diff"];
     Drill = "drill", ["drill"];
     DrillHistory = "drill.history", ["drill", "history"];
     Init = "init", ["init"];
@@ -131,6 +132,7 @@ subcommands! {
     RepositoryShow = "repository.show", ["repository", "show"];
     RepositorySign = "repository.sign", ["repository", "sign"];
     Restore = "restore", ["restore"];
+    Revert = "revert", ["revert"];
     SnapshotDelete = "snapshot.delete", ["snapshot", "delete"];
     SnapshotExport = "snapshot.export", ["snapshot", "export"];
     SnapshotGet = "snapshot.get", ["snapshot", "get"];

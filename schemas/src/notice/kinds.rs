@@ -92,7 +92,11 @@ notice_kinds! {
     /// The revert may discard changes after the second point.
     DiffLaterChangesUnknown = "diff.later_changes_unknown", Note;
     /// The selection matches nothing at either point.
-    DiffNoMatch = "diff.no_match", Note;
+    DiffNoMatch = "diff.no_match", Warning;
+    /// Some changes cannot be read, so the list of changes may be incomplete.
+    DiffNotChecked = "diff.not_checked", Warning;
+    /// The change archive ends more than five minutes ago.
+    DiffStale = "diff.stale", Warning;
     /// The times and writers of the changes cannot be read.
     DiffWritersUnknown = "diff.writers_unknown", Note;
     /// Earlier drill reports could not be read.

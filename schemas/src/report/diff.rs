@@ -14,12 +14,16 @@ pub struct DiffReport {
     pub from: String,
     /// The second recovery point, by such a name.
     pub to: String,
+    /// The time up to which the second point has every change. Absent for a file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub until: Option<DateTime<Utc>>,
     /// The objects and keys that differ, sorted by etcd key.
     pub objects: Vec<ObjectDifference>,
     /// The differences that `objects` does not have.
     pub omitted: OmittedDifferences,
-    /// The bash commands that preview the revert of the objects whose `revert` is `included`. With
-    /// `--yes`, they write.
+    /// The bash commands that preview the revert of the objects whose `revert` is `included`:
+    /// `etcdr undelete` for plain keys and for deleted namespaces, CRDs, claims and volumes, and
+    /// `etcdr revert` for all other objects. With `--yes`, they write.
     pub revert_commands: Vec<String>,
     /// The warnings and notes, each with a stable code.
     pub notices: Vec<Notice>,
@@ -56,6 +60,9 @@ pub struct ObjectDifference {
     /// The number of further fields that differ.
     #[serde(default)]
     pub more_fields: u64,
+    /// Whether the fields were not compared, because too much has changed.
+    #[serde(default)]
+    pub fields_omitted: bool,
     /// Whether a value cannot be decrypted. The object may then differ only in its encryption.
     #[serde(default)]
     pub encrypted: bool,
@@ -97,6 +104,9 @@ pub struct FieldDifference {
     /// The value at the second point.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<Value>,
+    /// The differing parts of a long value, as the lines of a unified diff.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lines: Vec<String>,
 }
 
 /// An archived write or deletion of an object.
@@ -117,11 +127,11 @@ pub struct ObjectWrite {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RevertState {
-    /// A command restores the object.
+    /// A command covers the object. `etcdr revert` takes back only what the selected writers did.
     Included,
-    /// The object was created, and no command deletes anything.
+    /// A plain key, namespace, CRD, claim or volume was created, and no command deletes those.
     Created,
-    /// The object has changed again since the second point.
+    /// The key has changed again since the second point. `etcdr revert` checks that itself.
     ChangedAgain,
     /// Kubernetes manages the object, or the part that differs.
     Routine,

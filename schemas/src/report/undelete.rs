@@ -210,6 +210,8 @@ pub enum ReasonCode {
     /// The key had an etcd lease, which cannot be restored, so the key would never expire. etcdr
     /// skips it, unless you name it individually or pass `--skip-leased=false`.
     LeaseDropped,
+    /// The live object has a status or is a custom resource, so only `etcdr revert` may change it.
+    HasStatus,
     /// A rule could not be evaluated, for example because the object is encrypted by a KMS plugin
     /// or has an unknown encoding. etcdr blocks such a PV or Job, and any value that is malformed
     /// or whose `aescbc` key cannot be confirmed. It restores other objects with a warning.

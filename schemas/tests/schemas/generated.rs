@@ -109,6 +109,8 @@ fn json_schemas_match_their_types() {
     check_report_schema::<report::TimelineReport>();
     check_report_schema::<report::RecoverReport>();
     check_report_schema::<report::DiffReport>();
+    check_report_schema::<report::RecentChangesReport>();
+    check_report_schema::<report::RevertReport>();
     check_report_schema::<report::UndeleteReport>();
     check_report_schema::<report::OpenReport>();
     check_report_schema::<report::KeyListReport>();

@@ -1,8 +1,10 @@
-//! `etcdr diff` shows what differs between two recovery points, and its commands revert that.
+//! `etcdr diff` shows what differs between two recovery points, and the commands that take it back.
 
 mod random;
+mod recent;
 
 use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::clock::shifted_clock_env;
 use etcdr_tests::etcd::Cluster;
 use serde_json::{Value, json};
 
@@ -19,7 +21,7 @@ fn put_object(cluster: &Cluster, resource: &str, name: &str, manager: &str, mut 
     cluster.put(&format!("/registry/{resource}/shop/{name}"), object.to_string());
 }
 
-/// Runs the revert commands of a report with `--yes`.
+/// Runs the `undelete` commands of a report with `--yes`.
 fn revert(backup: &BackupFixture, report: &Value) {
     for command in report["revert_commands"].as_array().unwrap() {
         let mut words: Vec<_> = command.as_str().unwrap().split(' ').skip(1).collect();
@@ -35,7 +37,7 @@ fn column(report: &Value, field: &str) -> Value {
 }
 
 #[test]
-fn edits_are_shown_with_their_writers_and_the_printed_command_reverts_them() {
+fn edits_are_shown_with_their_writers() {
     let mut backup = BackupFixture::new();
     let (cluster, agents) = start_archiving(&mut backup, |_| ());
     let secret = |password: &str| {
@@ -67,7 +69,7 @@ fn edits_are_shown_with_their_writers_and_the_printed_command_reverts_them() {
 
     let args = ["diff", &from, &to, "-n", "shop"];
     let report = backup.run_json(&args);
-    let expected = json!({"again": "changed_again", "gone": "included", "new": "created",
+    let expected = json!({"again": "included", "gone": "included", "new": "included",
         "web": "included", "db": "included"});
     assert_eq!(column(&report, "revert"), expected);
     assert_eq!(report["omitted"]["routine"], 1);
@@ -87,15 +89,68 @@ fn edits_are_shown_with_their_writers_and_the_printed_command_reverts_them() {
     let labeled = backup.run_json(&["diff", &from, "-A", "-l", "a=b"]);
     assert_eq!(column(&labeled, "change"), json!({"web": "changed"}));
 
-    let preview = ["undelete", &from, "deploy/web", "secret/db", "-n", "shop", "--replace"];
-    assert_eq!(column(&backup.run_json(&preview), "fields")["web"], json!(["spec.replicas"]));
-    let text = backup.run(&preview).assert_ok().stdout_text();
-    assert!(text.contains("data.password") && !text.contains("hunter"), "{text}");
+    let [from_name, to_name] = ["from", "to"].map(|point| report[point].as_str().unwrap());
+    assert_eq!(
+        report["revert_commands"],
+        json!([format!("etcdr revert {from_name} {to_name} -n shop")])
+    );
 
-    revert(&backup, &report);
+    let preview = ["undelete", &from, "deploy/web", "secret/db", "-n", "shop", "--replace"];
+    let verdicts = column(&backup.run_json(&preview), "verdict");
+    assert_eq!((&verdicts["web"], &verdicts["db"]), (&json!("blocked"), &json!("replace")));
+    let text = backup.run(&preview).stdout_text();
+    assert!(text.contains("data.password") && !text.contains("hunter"), "{text}");
+    assert!(text.contains("etcdr revert"), "{text}");
+}
+
+#[test]
+fn no_differences_is_never_the_answer_to_a_mistake_or_a_stopped_agent() {
+    let mut backup = BackupFixture::new();
+    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    put_object(&cluster, "deployments", "web", "helm", json!({}));
+    let from = format!("@r{}", wait_for_archive(&cluster, &agents));
+    agents[0].kill();
+
+    let text = backup.run(&["diff", &from, "-n", "shop"]).assert_ok().stdout_text();
+    let until = &backup.run_json(&["diff", &from])["until"];
+    assert!(text.contains(&until.as_str().unwrap()[11..19]), "{text} {until}");
+
+    for words in ["all", "deploy,confgmap", "14:10", "2027-01-09T05:00:00Z", "widget/a"] {
+        backup.run(&["diff", &from, words, "-n", "shop"]).assert_code(2);
+    }
+    backup
+        .run(&["diff", &from, "-n", "shpo", "-o", "json"])
+        .assert_code(3)
+        .assert_notice("diff.no_match");
+
+    let oldest = backup.snapshot_ids().pop().unwrap();
+    backup.run(&["diff", "now-5h"]).assert_code(21).assert_stderr(&oldest);
+
+    let (variable, library) = shifted_clock_env(backup.dir(), 3 * 3600);
+    backup.set_env(&variable, &library);
+    for args in [&["diff", &from][..], &["diff"]] {
+        backup.run(&[args, &["-o", "json"]].concat()).assert_code(3).assert_notice("diff.stale");
+    }
+}
+
+#[test]
+fn history_states_its_period_and_names_the_writer_in_80_columns() {
+    let mut backup = BackupFixture::new();
+    let (cluster, agents) = start_archiving(&mut backup, |_| ());
+    put_object(
+        &cluster,
+        "deployments",
+        "a-long-name-of-a-web-shop",
+        "kubectl-client-side-apply",
+        json!({}),
+    );
     wait_for_archive(&cluster, &agents);
-    let left = backup.run_json(&["diff", &from]);
-    assert_eq!(column(&left, "change"), json!({"again": "changed", "new": "created"}));
+
+    backup.set_env("COLUMNS", "80");
+    let text = backup.run(&["stream", "history", "-n", "shop"]).assert_ok().stdout_text();
+    let row = text.lines().find(|line| line.starts_with("@r")).unwrap();
+    assert!(row.chars().count() <= 80 && row.contains("web-shop  kubectl-client"), "{text}");
+    assert!(text.contains("--within"), "{text}");
 }
 
 #[test]
@@ -115,7 +170,7 @@ fn snapshot_files_are_compared_and_plain_keys_are_reverted() {
     let named = backup.run_json(&[&files[..], &["/app/a"]].concat());
     assert_eq!(column(&named, "fields")["/app/a"][0]["before"], "old");
     let mistyped = [&files[..], &["/app/b", "--output", "json"]].concat();
-    backup.run(&mistyped).assert_ok().assert_notice("diff.no_match");
+    backup.run(&mistyped).assert_code(3).assert_notice("diff.no_match");
 
     revert(&backup, &report);
     backup.run(&["snapshot", "save", "reverted.db"]).assert_ok();

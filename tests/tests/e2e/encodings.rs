@@ -8,6 +8,7 @@ use std::fs;
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use serde_json::{Value, json};
 
+use crate::stream::{start_archiving, wait_for_archive};
 use crate::{one_member_cluster, one_member_layout, restore};
 
 /// A value in an encoding that no Kubernetes has.
@@ -77,5 +78,36 @@ fn invented_encoding_is_not_checked_in_any_command() {
         assert_eq!(entry["reasons"][0]["code"], "unchecked", "{entry:#}");
         let live = cluster.ctl(&["get", &format!("/registry/{path}"), "--keys-only"]);
         assert_eq!(live.trim().is_empty(), verdict == "blocked", "{path}");
+    }
+}
+
+#[test]
+fn invented_encoding_passes_through_the_change_archive_and_a_salvage() {
+    let mut backup = BackupFixture::new();
+    let (mut cluster, mut agents) = start_archiving(&mut backup, |_| ());
+    let key = "/registry/configmaps/default/prices";
+    let last = [INVENTED, b"!"].concat();
+    cluster.put(key, INVENTED);
+    cluster.put(key, &last);
+    wait_for_archive(&cluster, &agents);
+    agents[0].kill();
+    cluster.kill();
+
+    // Labels that cannot be read do not hide an object.
+    for selection in [&["configmap/prices"][..], &["configmaps", "-l", "app=shop"]] {
+        let history = backup.run_json(&[&["stream", "history"], selection].concat());
+        assert_eq!(history["changes"].as_array().unwrap().len(), 2, "{history:#}");
+        assert_eq!(history["damaged"].as_array().map_or(0, Vec::len), 0, "{history:#}");
+    }
+
+    let data_dir = cluster.members[0].data_dir.display().to_string();
+    let inspected = backup.run(&["inspect", &data_dir, "-o", "json"]).stdout_text();
+    assert!(!inspected.contains("kubernetes.value"), "{inspected}");
+    for (name, source) in [("archive", &["now"][..]), ("salvage", &["--file", &data_dir])] {
+        let target = backup.path(name);
+        let flags = ["--data-dir", &target, "--kubernetes", "--warnings-ok"];
+        backup.run(&[&["restore"], source, &flags].concat()).assert_ok();
+        let value = backup.run(&["snapshot", "get", &target, key]).assert_ok().stdout;
+        assert_eq!(value, last, "{name}");
     }
 }

@@ -39,6 +39,7 @@ mod recover;
 mod repository;
 mod resolver;
 mod restore;
+mod revert;
 mod rules;
 mod salvage;
 mod snapshot_get;

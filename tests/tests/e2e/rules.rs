@@ -5,6 +5,7 @@
 //! nothing and prints a command that does, which is then run.
 
 mod situations;
+mod supervisor;
 
 use std::fs;
 use std::path::Path;
@@ -94,10 +95,14 @@ impl Situation {
     /// Runs the matrix. The rows that write to the cluster or the repository come last, after
     /// `before_writes` has stopped whatever would back up their writes.
     fn check(&self, before_writes: impl FnOnce()) {
-        let (last, first): (Vec<_>, Vec<_>) =
-            rows().into_iter().partition(|row| ["etcd", "snapshot"].contains(&row.output));
+        let (last, first): (Vec<_>, Vec<_>) = rows()
+            .into_iter()
+            .partition(|row| ["etcd", "snapshot", "supervisor"].contains(&row.output));
         let mut failures = self.failures_of(&first);
         before_writes();
+        if !self.is_external() {
+            supervisor::declare_loss(&self.backup);
+        }
         failures.extend(self.failures_of(&last));
         assert!(failures.is_empty(), "{}", failures.join("\n\n"));
     }
@@ -107,9 +112,10 @@ impl Situation {
         for row in rows {
             for point in self.points.iter().filter(|point| self.applies(row, point)) {
                 let result = match row.output {
-                    "path" | "files" | "etcd" | "plan" | "snapshot" => {
+                    "path" | "files" | "etcd" | "plan" | "snapshot" | "supervisor" => {
                         self.check_writer(row, point)
                     }
+                    "api" => self.check_api_writer(row, point),
                     "server" => self.check_server(row, point),
                     _ => self.check_reader(row, point),
                 };
@@ -121,17 +127,19 @@ impl Situation {
         failures
     }
 
+    fn is_external(&self) -> bool {
+        self.backup.repository.starts_with("files+")
+    }
+
     fn applies(&self, row: &Row, point: &Point) -> bool {
-        let is_external = self.backup.repository.starts_with("files+");
         if point.is_path() {
             let readers = ["snapshot get", "verify", "inspect", "snapshot status", "diff"];
             return ["restore", "undelete"].contains(&row.command)
                 || readers.contains(&row.command);
         }
         match row.output {
-            "supervisor" => false,
             "snapshot" => self.has_archive && point.is_in_archive(),
-            "files" | "stored" => !is_external,
+            "files" | "stored" | "supervisor" => !self.is_external(),
             // These start etcd, which takes seconds.
             "server" | "drill" => point.name == self.points[0].name,
             _ => true,
@@ -173,7 +181,7 @@ impl Situation {
             // A plan for a restore by hand leaves the verification to that restore.
             None if self.is_corrupt
                 && point.is_newest()
-                && (output.code != 0 || row.output == "plan") =>
+                && (output.code != 0 || ["plan", "supervisor"].contains(&row.output)) =>
             {
                 return Ok(());
             }
@@ -209,6 +217,7 @@ impl Situation {
             self.cluster.put(KEY, UNTOUCHED);
         }
 
+        let stored = if row.output == "supervisor" { self.backup.object_keys() } else { vec![] };
         let output = self.run(words);
         let is_done = [0, 3].contains(&output.code);
         let written = match row.output {
@@ -216,16 +225,19 @@ impl Situation {
                 let value = self.cluster.ctl(&["get", KEY, "--print-value-only"]);
                 Some(value.trim().to_owned()).filter(|value| value != UNTOUCHED)
             }
-            "plan" | "snapshot" if !is_done => None,
+            "plan" | "snapshot" | "supervisor" if !is_done => None,
             "plan" => output.json()["source"]["name"].as_str().and_then(|name| self.value_in(name)),
             "snapshot" => {
                 let id = output.json()["manifest"]["id"].as_str().unwrap().to_owned();
-                let value = self.value_in(&id);
-                self.backup.run(&["snapshot", "hold", &id, "--release"]).assert_ok();
-                self.backup
-                    .run(&["snapshot", "delete", &id, "--force", "--yes", "--warnings-ok"])
-                    .assert_ok();
-                value
+                self.take_new_snapshot(&id)
+            }
+            "supervisor" => {
+                let id = supervisor::planned_snapshot(&output);
+                if stored.iter().any(|key| key.contains(&id)) {
+                    self.value_in(&id)
+                } else {
+                    self.take_new_snapshot(&id)
+                }
             }
             _ if !Path::new(&out).exists() => None,
             "files" => {
@@ -243,6 +255,16 @@ impl Situation {
             _ => Some(self.value_in(&out).unwrap_or_default()),
         };
         (output, written)
+    }
+
+    /// Returns the value of the key in a snapshot that a command has saved, and deletes that.
+    fn take_new_snapshot(&self, id: &str) -> Option<String> {
+        let value = self.value_in(id);
+        drop(self.backup.run(&["snapshot", "hold", id, "--release"]));
+        self.backup
+            .run(&["snapshot", "delete", id, "--force", "--yes", "--warnings-ok"])
+            .assert_ok();
+        value
     }
 
     /// Returns the value of the key in a file or a pinned point, if it can be read.
@@ -275,6 +297,23 @@ impl Situation {
             _ => false,
         };
         if is_wrong { Err(format!("it hides the fault: {output:?}")) } else { Ok(()) }
+    }
+
+    /// Between a point and itself there is nothing to revert, unless the name is in doubt.
+    fn check_api_writer(&self, row: &Row, point: &Point) -> Result<(), String> {
+        let is_in_doubt = self.has_fault && self.harmful.is_empty() && point.is_newest();
+        let mut output = self.run(&self.words(row, point));
+        if is_in_doubt && self.is_corrupt {
+            return Ok(());
+        }
+        // Each of the two points is refused in turn.
+        for _ in 0..if is_in_doubt { 2 } else { 0 } {
+            if output.code != 21 {
+                return Err(format!("it was not refused: {output:?}"));
+            }
+            output = self.run(&offered_commands(row, &output)[0]);
+        }
+        if output.code == 3 { Ok(()) } else { Err(format!("it failed: {output:?}")) }
     }
 
     fn check_server(&self, row: &Row, point: &Point) -> Result<(), String> {

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 const FEATURES_CRATE: &str = "etcdr-test-features";
 
 /// Each workspace crate, with the other workspace crates that it may depend on.
-const EDGES: [(&str, &[&str]); 11] = [
+const EDGES: [(&str, &[&str]); 12] = [
     (FEATURES_CRATE, &[]),
     ("etcdr-test-runner", &[]),
     ("etcdr-sha256", &[]),
@@ -32,9 +32,16 @@ const EDGES: [(&str, &[&str]); 11] = [
     ("etcdr-restore-engine", &["etcdr-schemas"]),
     ("etcdr-repository", &["etcdr-schemas"]),
     ("etcdr-node", &["etcdr-schemas"]),
+    ("etcdr-revert", &["etcdr-schemas"]),
     (
         "etcdr-operations",
-        &["etcdr-schemas", "etcdr-restore-engine", "etcdr-repository", "etcdr-node"],
+        &[
+            "etcdr-schemas",
+            "etcdr-restore-engine",
+            "etcdr-repository",
+            "etcdr-node",
+            "etcdr-revert",
+        ],
     ),
     ("etcdr-agent", &["etcdr-schemas", "etcdr-repository", "etcdr-node", "etcdr-operations"]),
     (
@@ -44,6 +51,7 @@ const EDGES: [(&str, &[&str]); 11] = [
             "etcdr-restore-engine",
             "etcdr-repository",
             "etcdr-node",
+            "etcdr-revert",
             "etcdr-operations",
             "etcdr-agent",
         ],
@@ -52,7 +60,8 @@ const EDGES: [(&str, &[&str]); 11] = [
 
 /// External crates, each with the only workspace crates that may depend on it. This keeps each
 /// concern in one place.
-const RESTRICTED_DEPENDENCIES: [(&str, &[&str]); 18] = [
+const RESTRICTED_DEPENDENCIES: [(&str, &[&str]); 19] = [
+    ("kube", &["etcdr-revert"]),
     ("object_store", &["etcdr-repository"]),
     ("zstd", &["etcdr-repository"]),
     ("age", &["etcdr-repository"]),
@@ -211,13 +220,14 @@ fn read_files(dir: &str, suffix: &str) -> Vec<(String, String)> {
     matches
 }
 
-const LIBRARY_SOURCE_DIRS: [&str; 8] = [
+const LIBRARY_SOURCE_DIRS: [&str; 9] = [
     "sha256/src",
     "file-watch/src",
     "schemas/src",
     "restore-engine/src",
     "repository/src",
     "node/src",
+    "revert/src",
     "operations/src",
     "agent/src",
 ];

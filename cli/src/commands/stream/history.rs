@@ -23,9 +23,9 @@ use crate::table::{self, Column};
 use crate::{context, output, times};
 
 const KEY_HISTORY_COLUMNS: [Column<'_>; 5] =
-    [("REVISION", 0), ("RECEIVED (UTC)", 0), ("CHANGE", 0), ("KEY", 0), ("BY", 1)];
-/// The minimum width of the `KEY` column. The `BY` column is dropped before keys are cut shorter.
-const MIN_READABLE_KEY_CHARS: usize = 32;
+    [("REVISION", 0), ("RECEIVED (UTC)", 0), ("CHANGE", 0), ("KEY", 0), ("BY", 0)];
+/// The width to which a narrow table cuts the name of a field manager.
+const MAX_NARROW_MANAGER_CHARS: usize = 18;
 
 /// Show when objects or keys were changed or deleted
 ///
@@ -275,7 +275,17 @@ fn render_text(report: &KeyHistoryReport) -> String {
         )
     });
 
-    missing.chain(restored).chain([render_changes(report)]).chain(until).collect()
+    let searched = if report.changes.is_empty() { None } else { Some(render_period(report)) };
+    missing.chain(restored).chain([render_changes(report)]).chain(searched).chain(until).collect()
+}
+
+fn render_period(report: &KeyHistoryReport) -> String {
+    let since = report.since.format("%Y-%m-%d %H:%M:%S UTC");
+    let to = report.to.map(|to| to.format(" to %Y-%m-%d %H:%M:%S UTC").to_string());
+    format!(
+        "\nsearched from {since}{}\nfor earlier changes, pass --within or --from",
+        to.unwrap_or_default()
+    )
 }
 
 fn render_changes(report: &KeyHistoryReport) -> String {
@@ -315,17 +325,18 @@ fn build_table_rows(report: &KeyHistoryReport, time_format: &str) -> Vec<[String
     report.changes.iter().map(row).collect()
 }
 
-/// Builds rows that fit in `width` columns by shortening times and long keys. Keys are cut at the
-/// start, because the object's name is at the end.
+/// Builds rows that fit in `width` columns by omitting sizes, and shortening times, managers and
+/// keys. Keys are cut at the start, because the object's name is at the end.
 fn build_narrow_table_rows(report: &KeyHistoryReport, width: usize) -> Vec<[String; 5]> {
     let mut rows = build_table_rows(report, "%m-%d %H:%M:%S");
-    let key_width = width.saturating_sub((0..3).map(|column| column_width(&rows, column)).sum());
-    let width_with_manager = key_width.saturating_sub(column_width(&rows, 4));
-    let key_width = if width_with_manager >= MIN_READABLE_KEY_CHARS {
-        width_with_manager
-    } else {
-        key_width.max(8)
-    };
+    for [_, _, change, _, manager] in &mut rows {
+        change.truncate(change.find(',').unwrap_or(change.len()));
+        if manager.chars().count() > MAX_NARROW_MANAGER_CHARS {
+            *manager = manager.chars().take(MAX_NARROW_MANAGER_CHARS - 1).chain(['…']).collect();
+        }
+    }
+    let others: usize = [0, 1, 2, 4].map(|column| column_width(&rows, column)).iter().sum();
+    let key_width = width.saturating_sub(others).max(8);
 
     for [.., key, _] in &mut rows {
         let length = key.chars().count();

@@ -72,7 +72,7 @@ impl Stretch {
 
 /// Returns the ranges in which every change is archived, oldest first. A base snapshot contains the
 /// state at its revision, but not the change.
-pub(super) fn find_stretches(timelines: &[SurveyedTimeline]) -> Vec<Stretch> {
+pub(crate) fn find_stretches(timelines: &[SurveyedTimeline]) -> Vec<Stretch> {
     join_parts(timelines, |timeline, part| {
         part.first.max(Revision(timeline.record.base.revision().0.saturating_add(1)))
     })

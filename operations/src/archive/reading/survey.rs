@@ -77,16 +77,23 @@ pub(crate) async fn survey_since(
     cluster: &ClusterName,
     since: DateTime<Utc>,
 ) -> Result<Vec<SurveyedTimeline>, RepositoryError> {
+    survey_period(repository, cluster, since, Revision(i64::MAX)).await
+}
+
+/// Like [`survey_since`], but also leaves out the segments that start after revision `last`.
+pub(crate) async fn survey_period(
+    repository: &Repository,
+    cluster: &ClusterName,
+    since: DateTime<Utc>,
+    last: Revision,
+) -> Result<Vec<SurveyedTimeline>, RepositoryError> {
     let list = |cache: &ClusterBackupCache, timeline| {
         if let Some(end) = find_timeline_end(cache, timeline)?.filter(|end| end.header.to < since) {
             let mut last = cache.last_segments(timeline)?;
             last.retain(|segment| segment.first >= end.header.first);
             return Ok(last);
         }
-        cache.segments_within(
-            timeline,
-            start_of_period(cache, timeline, since)?..=Revision(i64::MAX),
-        )
+        cache.segments_within(timeline, start_of_period(cache, timeline, since)?.min(last)..=last)
     };
     BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC).survey(list).await
 }

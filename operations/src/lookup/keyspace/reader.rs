@@ -18,7 +18,7 @@ use super::{Database, Keyspace};
 use crate::Error;
 use crate::support::at_rest::EncryptionConfig;
 
-/// Keys, each with a record that is known to delete it. An index cannot show that by itself,
+/// Keys, each with a record that is known to delete it. An index alone cannot show that,
 /// because it has only hashes of names.
 pub(crate) type KnownDeletions = BTreeMap<Vec<u8>, RowKey>;
 

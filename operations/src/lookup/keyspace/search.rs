@@ -126,25 +126,34 @@ impl Version {
     }
 }
 
-/// Resolves the custom kinds of `selector` through the CRDs of the first keyspace that has a match.
+/// Resolves the custom kinds of `selector` through the CRDs of the keyspaces. Also returns the first
+/// argument that is neither a known kind, nor matches a key in one of them.
 ///
 /// # Errors
 /// Fails if a keyspace is corrupt or cannot be read, or if the selector is ambiguous.
 pub async fn resolve_kinds(
-    keyspaces: [&Keyspace; 2],
+    keyspaces: &[&Keyspace],
     mut selector: Selector,
-) -> Result<Selector, Error> {
+) -> Result<(Selector, Option<String>), Error> {
+    if !selector.needs_definitions() {
+        return Ok((selector, None));
+    }
+
+    let mut found = Vec::new();
+    let mut unknown = None;
     for keyspace in keyspaces {
-        if !selector.needs_definitions() {
-            break;
-        }
         let selected = keyspace.read(move |reader| reader.collect(&selector, &|_| ())).await?;
         selector = selected.selector;
-        if !selected.keys.is_empty() {
+        found.extend(selected.keys.into_keys());
+        unknown = selector.split().into_iter().find(|part| {
+            part.objects.iter().any(|object| !object.is_resolved())
+                && !found.iter().any(|key| part.matches(key))
+        });
+        if unknown.is_none() && !found.is_empty() {
             break;
         }
     }
-    Ok(selector)
+    Ok((selector, unknown.and_then(|part| part.to_arguments().into_iter().next())))
 }
 
 /// Reads the keys that may have the labels of a question from the last intact snapshot before its

@@ -50,6 +50,8 @@ const MACHINE_PATHS: [&str; 21] = [
 ];
 /// The extensions of the files that a running program creates.
 const RUNTIME_EXTENSIONS: [&str; 5] = ["lock", "log", "pid", "sock", "socket"];
+/// The endings of the names of files that have no extension.
+const FILE_NAME_ENDINGS: [&str; 5] = ["file", "kubeconfig", "credentials", "password", "token"];
 
 struct Discovery<'a> {
     collected: &'a mut CollectedHostFiles,
@@ -138,9 +140,14 @@ fn is_hidden(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
-/// Returns `true` if the name is that of a file, such as `haproxy.cfg` but not `conf.d`.
-fn has_file_extension(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension != "d")
+/// Returns `true` if the name is that of a file, such as `haproxy.cfg` or `Corefile`, but not
+/// `conf.d`.
+fn has_file_name(path: &Path) -> bool {
+    if let Some(extension) = path.extension() {
+        return extension != "d";
+    }
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    FILE_NAME_ENDINGS.iter().any(|ending| name.ends_with(ending))
 }
 
 fn runs_etcdr(container: &StaticPod) -> bool {
@@ -181,8 +188,8 @@ impl Discovery<'_> {
         let is_certain = match naming {
             Naming::Flag => true,
             // A directory that the agent cannot see looks like a missing file.
-            Naming::AbsolutePath => has_file_extension(path),
-            Naming::Mention => has_file_extension(path) && !path.parent().is_some_and(Path::is_dir),
+            Naming::AbsolutePath => has_file_name(path),
+            Naming::Mention => has_file_name(path) && !path.parent().is_some_and(Path::is_dir),
             Naming::Word => false,
         };
         let metadata = match fs::metadata(path) {
@@ -328,6 +335,23 @@ mod tests {
             fs::create_dir(root.join("lb")).unwrap();
             fs::write(root.join("lb/a.cfg"), "x").unwrap();
             assert_eq!(collect(), if is_named { "lb/a.cfg" } else { "" }, "{manifest}");
+        }
+    }
+
+    #[test]
+    fn unseen_volume_without_a_type_is_reported_if_it_is_named_like_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, expected) in
+            [("Corefile", "Corefile!"), ("kubeconfig", "kubeconfig!"), ("data", "")]
+        {
+            let manifest = format!(
+                "spec:
+                  containers: [volumeMounts: [{{name: a, mountPath: /in}}]]
+                  volumes: [{{name: a, hostPath: {{path: {}}}}}]",
+                dir.path().join(name).display()
+            );
+            let found = collect_with(dir.path(), "dns.yaml", &manifest, Settings::default());
+            assert_eq!(found, expected);
         }
     }
 

@@ -1,6 +1,6 @@
 //! Preflight rules for keys that already exist in the live cluster.
 
-use etcdr_restore_engine::kubernetes::ObjectKey;
+use etcdr_restore_engine::kubernetes::{ObjectKey, ObjectKind};
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
@@ -12,6 +12,39 @@ use crate::undelete::InclusionReason;
 use crate::undelete::candidate::{ObjectContent, UndeleteCandidate};
 use crate::undelete::live::LiveObject;
 use crate::undelete::options::Options;
+
+/// The built-in resource types without a status, whose controllers see only their contents.
+const WITHOUT_STATUS: [&str; 23] = [
+    "clusterrolebindings",
+    "clusterroles",
+    "configmaps",
+    "controllerrevisions",
+    "csidrivers",
+    "csinodes",
+    "endpoints",
+    "endpointslices",
+    "events",
+    "ingressclasses",
+    "leases",
+    "limitranges",
+    "mutatingwebhookconfigurations",
+    "networkpolicies",
+    "podtemplates",
+    "priorityclasses",
+    "rolebindings",
+    "roles",
+    "runtimeclasses",
+    "secrets",
+    "serviceaccounts",
+    "storageclasses",
+    "validatingwebhookconfigurations",
+];
+
+/// Returns `true` for a custom resource, and for a built-in kind with a status.
+fn has_status(name: &ObjectKey<'_>) -> bool {
+    let is_built_in = ObjectKind::group_of(name.resource).is_some();
+    name.group.is_some() || is_built_in && !WITHOUT_STATUS.contains(&name.resource)
+}
 
 /// Returns `true` if the live object is terminating, and writing its earlier version cancels that.
 ///
@@ -70,6 +103,9 @@ pub(super) fn verdict_if_live_object_kept(
         (ReasonCode::Differs, "the live object differs; to overwrite it, select it with --replace")
     } else if options.replace {
         return None;
+    } else if candidate.parsed_key.is_some_and(|(_, name)| has_status(&name)) {
+        let code = if is_recreated { ReasonCode::Recreated } else { ReasonCode::Differs };
+        (code, "the live object differs; take the change back with `etcdr revert`")
     } else if is_recreated && !live.content.uid().is_empty() {
         (
             ReasonCode::Recreated,
@@ -96,6 +132,12 @@ pub(super) fn check_replacement_rules(
         findings.note(ReasonCode::Terminating, text);
     } else if live.content.is_terminating() {
         findings.block(ReasonCode::Terminating, terminating_message(subject.key));
+    }
+    let is_readable = !live.content.is_undecodable() && !subject.content.is_undecodable();
+    if is_readable && has_status(&subject.name) && !live.content.has_deletion_begun() {
+        let text = "old bytes would rewind its status and generation, which misleads its \
+                    controller; take the change back with `etcdr revert`";
+        findings.block(ReasonCode::HasStatus, text);
     }
     if live.content.has_same_uid(subject.content) {
         return;

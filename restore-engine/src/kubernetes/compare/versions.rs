@@ -22,8 +22,8 @@ pub struct KeyState {
     pub key: Vec<u8>,
     /// The value, or an empty vector if it was not requested.
     pub value: Vec<u8>,
-    /// The CRC-32C of the value, even if that was not requested.
-    pub checksum: u32,
+    /// The [`value_checksum`], even if the value was not requested.
+    pub checksum: u64,
     /// The revision that wrote the value.
     pub revision: Revision,
     /// Whether the key has a lease.
@@ -49,7 +49,8 @@ pub(super) type KeyMap<V> = HashMap<KeyHash, V, BuildHasherDefault<IdentityHashe
 /// What identifies one version of a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Fingerprint {
-    checksum: u32,
+    /// Half of the value's checksum.
+    checksum: [u8; 4],
     /// The low bits of the revision. With them, a rewritten value is compared even if its checksum
     /// is the same.
     revision: u16,
@@ -186,14 +187,15 @@ impl<S> Summaries<S> {
 
 impl Fingerprint {
     /// Marks a deleted key in a table that has only changes. No version has the size 0.
-    pub(super) const DELETED: Self = Self { checksum: 0, revision: 0, size: 0 };
+    pub(super) const DELETED: Self = Self { checksum: [0; 4], revision: 0, size: 0 };
     const SIZE_UNIT: usize = 64;
 
     pub(super) fn new(at: RowKey, record: &KeyValue<'_>) -> Self {
         let bytes = VERSION_BYTES + record.key.len();
         let [first, second, ..] = at.main.0.to_le_bytes();
+        let [checksum @ .., _, _, _, _] = value_checksum(record.value).to_le_bytes();
         Self {
-            checksum: crc32c::crc32c(record.value),
+            checksum,
             revision: u16::from_le_bytes([first, second]),
             size: u16::try_from(bytes.div_ceil(Self::SIZE_UNIT)).unwrap_or(u16::MAX),
         }
@@ -208,13 +210,12 @@ impl KeyState {
     pub(super) fn new(
         at: RowKey,
         record: &KeyValue<'_>,
-        fingerprint: Fingerprint,
         needs_value: &dyn Fn(&[u8]) -> bool,
     ) -> Self {
         Self {
             key: record.key.to_vec(),
             value: if needs_value(record.key) { record.value.to_vec() } else { Vec::new() },
-            checksum: fingerprint.checksum,
+            checksum: value_checksum(record.value),
             revision: at.main,
             has_lease: record.lease != 0,
         }
@@ -223,6 +224,13 @@ impl KeyState {
     const fn memory_bytes(&self) -> usize {
         VERSION_BYTES + 2 * self.key.len() + self.value.len()
     }
+}
+
+/// Returns the checksum by which values are compared. A CRC would not do, because all values that
+/// end with their own CRC have the same one.
+#[must_use]
+pub fn value_checksum(value: &[u8]) -> u64 {
+    twox_hash::XxHash3_64::oneshot(value)
 }
 
 pub(super) fn hash_key(key: &[u8]) -> KeyHash {

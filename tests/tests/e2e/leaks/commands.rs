@@ -22,7 +22,7 @@ const SECRET: &str = "hunter2-zq7Xw1";
 const FORMS: [&str; 3] = ["hunter2-zq7X", "aHVudGVyMi16cTdY", "68756e746572322d7a713758"];
 
 /// The commands, in an order in which each has something to do.
-const COMMANDS: [&str; 49] = [
+const COMMANDS: [&str; 51] = [
     "snapshot save",
     "snapshot save --agent SOCKET",
     "snapshot save plain.db",
@@ -43,6 +43,8 @@ const COMMANDS: [&str; 49] = [
     "recover --manifests none --data-dir none",
     "undelete /deleted --yes",
     "diff @r2 now",
+    "diff",
+    "revert @r2 now",
     "undelete latest /secret --to objects.age --recipient keys/recipient.txt",
     "timeline",
     "status --agent SOCKET",

@@ -278,3 +278,38 @@ fn each_restore_creates_a_distinct_cluster() {
         "a fresh token each time: survivors of the one cannot join the other"
     );
 }
+
+#[test]
+fn id_of_a_restored_cluster_depends_on_the_values_only_if_they_cannot_be_guessed() {
+    let mut backup = BackupFixture::new();
+    let cluster = crate::one_member_cluster(&mut backup);
+    let file = backup.path("snapshot.db");
+    let id_with = |pin: &[u8]| {
+        let mut bytes = std::fs::read(&file).unwrap();
+        bytes.truncate(bytes.len() - 32);
+        while let Some(at) = bytes.windows(8).position(|window| window == b"pin=0000") {
+            bytes[at + 4..at + 8].copy_from_slice(pin);
+        }
+        let guess = backup.path("guess.db");
+        std::fs::write(&guess, bytes).unwrap();
+        let restore = ["restore", "--file", &guess, "--skip-hash-check", "--data-dir", "new"];
+        let flags = ["--initial-cluster-token", "known", "--dry-run", "--force", "--warnings-ok"];
+        backup.run_json(&[&restore[..], &flags].concat())["cluster_id"].as_str().unwrap().to_owned()
+    };
+
+    cluster.put("/secret", "pin=0000");
+    cluster.ctl(&["snapshot", "save", &file]);
+    let first = id_with(b"1234");
+    assert_eq!(first, id_with(b"4321"));
+
+    cluster.put("/other", "1");
+    cluster.ctl(&["snapshot", "save", &file]);
+    assert_ne!(first, id_with(b"1234"), "members from different snapshots must not join");
+
+    let gateway = etcdr_tests::gateway::Gateway::new(cluster.endpoint());
+    for _ in 0..1000 {
+        gateway.put("/other", b"2");
+    }
+    cluster.ctl(&["snapshot", "save", &file]);
+    assert_ne!(id_with(b"1234"), id_with(b"4321"));
+}

@@ -13,6 +13,7 @@ use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions::newest;
 use serde_json::json;
 
+use super::supervisor::STALE_SIGNING_KEY;
 use super::{HOST_FILE, KEY, Point, Situation};
 use crate::external_snapshots::gzip;
 use crate::stream::{archiving_agent, durable_revision, wait_for_archive};
@@ -25,7 +26,8 @@ fn start(members: usize) -> (BackupFixture, Cluster) {
     backup.use_cluster(&cluster);
     backup.set_env("ETCD_BIN_DIR", &newest().dir.display().to_string());
     backup.set_env("SYSTEMD_OFFLINE", "1");
-    let config = json!({"files": [backup.path(HOST_FILE)]});
+    let config =
+        json!({"files": [backup.path(HOST_FILE)], "node": {"state_dir": backup.path("node")}});
     fs::write(backup.path("etcdr.yaml"), config.to_string()).unwrap();
     let replica = format!("file://{}", backup.path("replica"));
     backup.run(&["init", "--repository", &replica, "--recipient", &backup.recipient()]).assert_ok();
@@ -188,6 +190,7 @@ fn public_key_is_from_before_a_rotation() {
     backup.set_env("ETCDR_SIGNING_KEY", &backup.path("keys/signing.key"));
     let id = save(&backup, &cluster, "old");
     fs::copy(backup.path("keys/signing.pub"), backup.path("stale.pub")).unwrap();
+    fs::copy(backup.path("keys/signing.key"), backup.path(STALE_SIGNING_KEY)).unwrap();
     backup.run(&["keygen", "--dir", "keys", "--rotate-signing-key"]).assert_ok();
     save(&backup, &cluster, "new");
     backup.unset_env("ETCDR_SIGNING_KEY");

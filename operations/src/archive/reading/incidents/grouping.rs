@@ -22,7 +22,7 @@ pub(super) const MASS_DELETION_THRESHOLD: usize = 10;
 /// The longest pause between two deletions of a script or controller in one namespace.
 pub(crate) const MAX_GAP_WITHIN_NAMESPACE: TimeDelta = TimeDelta::seconds(10);
 /// The longest pause between two requests of one command. client-go sends five a second.
-const MAX_GAP_WITHIN_COMMAND: TimeDelta = TimeDelta::seconds(1);
+pub(crate) const MAX_GAP_WITHIN_COMMAND: TimeDelta = TimeDelta::seconds(1);
 /// The longest time between the deletion of a PersistentVolumeClaim and the deletion of its volume
 /// by the provisioner.
 const MAX_VOLUME_RECLAIM_DELAY: TimeDelta = TimeDelta::minutes(5);
