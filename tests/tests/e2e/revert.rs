@@ -83,7 +83,7 @@ impl Kubernetes {
         let line = format!(
             "--etcd-servers={} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={} \
              --endpoint-reconciler-type=none --tls-cert-file={cert} --tls-private-key-file={key} \
-             --service-account-key-file={key} --service-account-signing-key-file={key} \
+             --service-account-key-file={cert} --service-account-signing-key-file={key} \
              --service-account-issuer=https://issuer.invalid --service-cluster-ip-range=10.96.0.0/16 \
              --token-auth-file={tokens} --authorization-mode=RBAC \
              --disable-admission-plugins=ServiceAccount,StorageObjectInUseProtection",
