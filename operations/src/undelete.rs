@@ -45,6 +45,7 @@ mod schedule;
 mod search;
 mod source;
 mod states;
+mod status;
 mod undo;
 mod write;
 

@@ -132,6 +132,12 @@ impl UsedDatabase {
         }
     }
 
+    /// Writes what `kubectl` does when it creates or scales a Deployment in a few namespaces.
+    pub async fn deploy(&self, client: &Client) {
+        let scale = |namespace| ObjectSource::scaled_deployment(namespace, self.second + 1);
+        put_all(client, (0..4).map(scale), 0).await;
+    }
+
     /// Compacts up to the revision at the previous call, as the Kubernetes API server does.
     pub async fn compact(&mut self, client: &Client) {
         let current = client.current_revision().await.expect("a revision");

@@ -2,7 +2,6 @@
 
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use etcdr_operations::exit_code;
 use etcdr_operations::get::ChosenKeyspace;
@@ -10,6 +9,7 @@ use etcdr_operations::revert::{self, RevertCommand};
 use etcdr_revert::{Kubeconfig, Writers};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::RevertReport;
+use etcdr_schemas::units::Span;
 
 use super::choice::refuse_name;
 use super::objects::ObjectFlags;
@@ -17,7 +17,7 @@ use super::point_pair::{self, EncryptionFlag, point_or_object};
 use super::rerun::CommandLine;
 use crate::exit::CliError;
 use crate::failure::Result;
-use crate::options::{Global, parse_duration};
+use crate::options::Global;
 use crate::resolve::{PointFlags, RecoveryPointLookup, ResolvedWithNotices};
 use crate::{output, scratch};
 
@@ -84,8 +84,8 @@ pub(super) struct Args {
     context: Option<String>,
 
     /// How long to wait before reading the written objects again
-    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "3s")]
-    watch: Duration,
+    #[arg(long, value_name = "TIME", default_value = "3s")]
+    watch: Span,
 
     #[command(flatten)]
     encryption: EncryptionFlag,
@@ -121,7 +121,8 @@ impl Args {
             let api = self.kubeconfig().connect().await?;
             Box::pin(prepared.revert.preview(&api)).await?;
             if self.yes {
-                has_written = Box::pin(prepared.revert.write(&api, self.partial, self.watch)).await;
+                has_written =
+                    Box::pin(prepared.revert.write(&api, self.partial, self.watch.0)).await;
             }
             cluster = Some((api.context, api.server));
         }

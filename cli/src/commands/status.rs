@@ -10,13 +10,15 @@ use etcdr_agent::format::{
     last_passed_drill, moment, relative, seconds, span, stored_size, upkeep_run,
 };
 use etcdr_agent::status::health;
+use etcdr_operations::maintenance::reclaim::describe_filling_kind;
+use etcdr_operations::setup::settings::Settings;
 use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepOutcome, UpkeepTask,
 };
 use etcdr_schemas::units::format_bytes;
-use etcdr_schemas::{ExitCode, Subcommand};
+use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -130,6 +132,9 @@ impl Args {
             let versions = report.members.iter().filter_map(|it| it.version.as_deref());
             let newest = versions.filter_map(|text| text.parse().ok()).max();
             report.notices.extend(newest.and_then(etcdr_schemas::EtcdVersion::untested_note));
+            if report.refuses_writes() && self.watch.is_none() && self.agent.is_none() {
+                report.notices.extend(filling_kind_note(&global.settings).await);
+            }
             let code = match overall_health(&report).level {
                 HealthLevel::Good => ExitCode::Done,
                 HealthLevel::Warning | HealthLevel::Urgent => ExitCode::Warnings,
@@ -164,6 +169,13 @@ impl Args {
             }
         }
     }
+}
+
+/// Names the kind of the live objects that have caused a NOSPACE alarm, if there is one.
+async fn filling_kind_note(settings: &Settings) -> Option<Notice> {
+    let finding = describe_filling_kind(&settings.own_member().ok()?).await?;
+    let text = message![finding, " To see their writer, run ", Subcommand::Diff, "."];
+    Some(NoticeKind::EtcdAlarm.with(text))
 }
 
 /// The column at which values start, and to which their wrapped lines are indented.

@@ -366,9 +366,11 @@ fn log_advice(show_log: &str) -> Message {
 
 fn quota_advice(suggested_quota: u64) -> Message {
     message![
-        "Set ",
+        "Run ",
+        Subcommand::Diff,
+        " to see who wrote these keys, and delete those that are not needed. Or set ",
         Message::code(format!("--quota-backend-bytes={suggested_quota}")),
-        " in etcd.yaml (or etcd's configuration) on one host at a time, then run the \
+        " in etcd.yaml (or etcd's configuration) on one host at a time. Then run the \
          command again."
     ]
 }

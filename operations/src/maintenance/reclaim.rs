@@ -28,6 +28,7 @@ mod failure;
 mod usage;
 
 pub use failure::Failure;
+pub use usage::describe_filling_kind;
 
 /// The amount of free space that is enough at any quota: ten requests of etcd's default maximum
 /// size.

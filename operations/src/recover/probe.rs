@@ -32,7 +32,7 @@ mod writable;
 
 use etcdr_node::ConnectOptions;
 use etcdr_repository::ReadMemory;
-use etcdr_schemas::manifest::Member;
+use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::{MemberId, NoticeKind};
 
 use self::archive_watch::ArchiveWatch;
@@ -44,8 +44,9 @@ use self::facts::{JournalState, RecoveryFacts};
 pub(crate) use self::search::member_search;
 use super::context::Context;
 use super::host::host_control::Recovery;
-use super::request::{Action, Request};
+use super::request::{Action, Mode, Request};
 use crate::Error;
+use crate::maintenance::reclaim::describe_filling_kind;
 use crate::platform::detect::{MemberSearch, detect};
 use crate::platform::layout::HostLayout;
 use crate::platform::observed::observation::current_record;
@@ -89,6 +90,12 @@ pub(crate) async fn gather_facts(
 
     facts.members_declared_stopped = read_stop_declarations(context, &facts).await;
     facts.is_archive_advancing = archive_watch.is_advancing(request, context, &facts).await;
+    if request.mode == Mode::Diagnose
+        && let Some(status) = facts.own_status_if_serving()
+        && status.alarms.iter().any(Alarm::is_no_space)
+    {
+        facts.filling_kind = describe_filling_kind(&connect).await;
+    }
     Ok((facts, recovery))
 }
 

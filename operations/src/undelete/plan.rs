@@ -77,7 +77,9 @@ impl Plan {
         let live = LiveClusterState::read(client, &candidates, options, encryption).await?;
         let newest_revision = objects.identity.newest_revision;
         let decisions = preflight::decide_candidates(&candidates, &live, options, newest_revision);
-        Ok(Self::new(&candidates, &live, &decisions))
+        let mut plan = Self::new(&candidates, &live, &decisions);
+        plan.correct_statuses(client, encryption).await?;
+        Ok(plan)
     }
 
     fn new(

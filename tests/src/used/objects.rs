@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use prost::encoding::encode_varint;
+use serde_json::json;
 
 use crate::workload::Rng;
 
@@ -101,6 +102,20 @@ impl ObjectSource {
             }
         };
         (key.into(), self.payload(len).into())
+    }
+
+    /// Returns a Deployment that `kubectl` has scaled to `replicas`.
+    pub(super) fn scaled_deployment(namespace: usize, replicas: usize) -> (Bytes, Bytes) {
+        let namespace = format!("team-{namespace}");
+        let fields = json!({"f:spec": {"f:replicas": {}}});
+        let value = json!({
+            "apiVersion": "apps/v1", "kind": "Deployment", "spec": {"replicas": replicas},
+            "metadata": {
+                "name": "web", "namespace": namespace, "uid": format!("{VALUE_MARKER}-{namespace}"),
+                "managedFields": [{"manager": "kubectl", "operation": "Update", "fieldsV1": fields}],
+            },
+        });
+        (format!("/registry/deployments/{namespace}/web").into(), value.to_string().into())
     }
 
     pub(super) fn namespace(&mut self, number: usize) -> (Bytes, Bytes) {

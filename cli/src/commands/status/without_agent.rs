@@ -123,7 +123,13 @@ async fn check_etcd_availability(settings: &Settings) -> (bool, Vec<Notice>) {
         Err(error) => format!("cannot query etcd: {error}"),
         Ok(Probe { members, alarms }) => match quorum_of(&members) {
             Some(quorum) if !quorum.held => format!("etcd has {quorum}"),
-            _ => return (true, alarms.iter().map(Alarm::notice).collect()),
+            _ => {
+                let mut notices: Vec<_> = alarms.iter().map(Alarm::notice).collect();
+                if alarms.iter().any(Alarm::is_no_space) {
+                    notices.extend(super::filling_kind_note(settings).await);
+                }
+                return (true, notices);
+            }
         },
     };
     point_to_recover(format!("{problem}. Run "))

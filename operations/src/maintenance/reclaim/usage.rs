@@ -5,13 +5,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcdr_node::{Client, Error as NodeError};
+use etcdr_node::{Client, ConnectOptions, Error as NodeError};
+use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::pb::etcd as pb;
+use etcdr_schemas::units::format_bytes;
 
 use crate::support::key_prefix::resource_kind_prefix;
 
 const KEYSPACE_SCAN_TIMEOUT: Duration = Duration::from_secs(300);
+/// The longest that a diagnosis waits for the scan.
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of keys per request. etcd builds the whole response in memory.
 const MAX_PAGE_KEYS: i64 = 256;
 /// The page size stops growing at this many bytes, well below the client's limit for a response.
@@ -42,6 +46,20 @@ pub(super) async fn measure_keyspace(client: &Client) -> Option<KeyspaceUsage> {
     };
     tracing::warn!(cause, "cannot measure the largest key prefixes");
     None
+}
+
+/// Returns a sentence that names the largest kind, if live Kubernetes objects take at least half of
+/// the database. Compaction then cannot make lasting room. Call it only during a NOSPACE alarm,
+/// because it reads every value.
+pub async fn describe_filling_kind(connect: &ConnectOptions) -> Option<String> {
+    let measure = async {
+        let client = Client::connect(connect).await?;
+        Ok::<_, NodeError>((client.status().await?.db_size, scan_keyspace(&client).await?))
+    };
+    match tokio::time::timeout(DIAGNOSIS_TIMEOUT, measure).await {
+        Ok(Ok((database_bytes, usage))) => usage.describe_filling_kind(database_bytes),
+        _ => Some("etcdr could not measure whether live objects fill etcd.".to_owned()),
+    }
 }
 
 /// Reads all keys in pages of increasing size, and adds up their sizes.
@@ -98,6 +116,16 @@ impl KeyspaceUsage {
         largest.map(|(prefix, bytes)| (name(&prefix), bytes)).collect()
     }
 
+    fn describe_filling_kind(self, database_bytes: u64) -> Option<String> {
+        if self.stored_bytes < database_bytes / 2 {
+            return None;
+        }
+        let (mut key, bytes) = largest_entries(self.bytes_by_prefix, 1).next()?;
+        key.extend(b"name");
+        let kind = ObjectKey::parse(&key)?.full_resource();
+        Some(format!("Live objects fill etcd: {kind} take {}.", format_bytes(bytes)))
+    }
+
     fn add_key(&mut self, key: &[u8], value_bytes: usize) {
         if self.bytes_by_prefix.len() >= MAX_TRACKED_PREFIXES {
             self.bytes_by_prefix = largest_entries(
@@ -128,6 +156,24 @@ fn largest_entries(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn kind_is_named_only_if_live_kubernetes_objects_fill_the_database() {
+        let cases = [
+            ("/registry/configmaps/a/x", 5000, Some("configmaps")),
+            ("/registry/minions/x", 5000, Some("nodes")),
+            ("/registry/a.io/reports/a/x", 5000, Some("reports.a.io")),
+            ("/registry/configmaps/a/x", 4000, None),
+            ("/service/patroni/x", 5000, None),
+        ];
+        for (key, bytes, expected) in cases {
+            let mut usage = KeyspaceUsage::default();
+            usage.add_key(b"/registry/secrets/a/x", 100);
+            usage.add_key(key.as_bytes(), bytes);
+            let text = usage.describe_filling_kind(10_000);
+            assert_eq!(text.as_ref().and_then(|text| text.split(' ').nth(4)), expected, "{key}");
+        }
+    }
 
     #[test]
     fn largest_prefixes_survive_eviction() {

@@ -61,7 +61,7 @@ impl Case<'_> {
             Problem::Healthy | Problem::ObjectsDeleted => vec![self.undelete_step()],
             Problem::PeerDown => self.replace_failed_peers(),
             Problem::StalePeers => self.join_stale_peers(),
-            Problem::NoSpace => vec![self.order(NO_SPACE_ADVICE, Action::ReclaimSpace)],
+            Problem::NoSpace => self.make_room(),
             Problem::CorruptAlarm => self.replace_corrupt_members(),
             Problem::MemberLost => {
                 let own = facts.peer_split.as_ref().and_then(Split::own_side);
@@ -225,6 +225,19 @@ impl Case<'_> {
     pub(super) fn manual_rejoin(self, host: &str, url: &str) -> Step {
         let instruction = rejoin_steps(host, url, self.facts.manual_commands().as_ref());
         Step::from_instruction(instruction, &self.facts.member_name)
+    }
+
+    /// Returns the steps for a NOSPACE alarm. etcd accepts deletions while it is active.
+    fn make_room(self) -> Vec<Step> {
+        let mut steps = vec![self.order(NO_SPACE_ADVICE, Action::ReclaimSpace)];
+        if let Some(finding) = &self.facts.filling_kind {
+            let why = format!(
+                "{finding} Compaction does not free live objects. To see their writer, and the \
+                 command that deletes them:"
+            );
+            steps.push(Step::here(why, self.request.render_command(Subcommand::Diff.command())));
+        }
+        steps
     }
 
     /// Returns the step that undeletes a recent mass deletion, or that searches for deleted objects

@@ -98,6 +98,8 @@ pub(crate) struct RecoveryFacts {
     pub(crate) peer_split: Option<Split>,
     /// `true` if the change archive received a change although no member was found to be serving.
     pub(crate) is_archive_advancing: bool,
+    /// The sentence on the live objects that have caused a NOSPACE alarm.
+    pub(crate) filling_kind: Option<String>,
 
     /// The journal of the last recovery on this host, finished or not.
     pub(crate) journal: Option<Journal>,
@@ -164,6 +166,7 @@ impl RecoveryFacts {
             backup_splits: Vec::new(),
             peer_split: None,
             is_archive_advancing: false,
+            filling_kind: None,
             journal: None,
             set_aside: None,
             journal_state: JournalState::Settled,

@@ -91,13 +91,14 @@ fn join(writes: &VecDeque<Write>) -> Vec<Group<'_>> {
         let found = open.rev().find(|index| !starts_release && groups[*index].accepts(write));
         let index = found.unwrap_or(groups.len());
         if found.is_none() {
-            let namespaces = BTreeSet::new();
-            groups.push(Group {
-                writes: Vec::new(),
-                tool: None,
-                namespaces,
-                deployed_before: None,
-            });
+            let mut writes = Vec::new();
+            if let Some(previous) = groups.last_mut()
+                && !starts_release
+            {
+                writes = previous.split_off_start_of(write);
+            }
+            let namespaces = writes.iter().map(|write| write.namespace()).collect();
+            groups.push(Group { writes, tool: None, namespaces, deployed_before: None });
         }
 
         let group = &mut groups[index];
@@ -163,6 +164,31 @@ impl<'w> Group<'w> {
             && gap <= max_gap
             && last.object.is_some() == write.object.is_some()
             && stands_alone(last) == stands_alone(write)
+    }
+
+    /// Removes the last deletions if they are the start of the command that made `next`. A deletion
+    /// has no author, so the longest pause tells the two commands apart.
+    fn split_off_start_of(&mut self, next: &Write) -> Vec<&'w Write> {
+        let last = self.last();
+        let mut longest = next.id.at - last.id.at;
+        let is_adjacent = last.id.timeline == next.id.timeline && longest <= MAX_GAP_WITHIN_COMMAND;
+        if !is_adjacent || next.tool.is_none() || next.is_late || self.tool.is_none() {
+            return Vec::new();
+        }
+
+        let mut start = self.writes.len();
+        for index in (1..self.writes.len()).rev() {
+            if self.writes[index].change != ChangeKind::Deleted {
+                break;
+            }
+            let pause = self.writes[index].id.at - self.writes[index - 1].id.at;
+            if pause > longest {
+                (start, longest) = (index, pause);
+            }
+        }
+        let deletions = self.writes.split_off(start);
+        self.namespaces = self.writes.iter().map(|write| write.namespace()).collect();
+        deletions
     }
 
     fn overlaps(&self, other: &Self) -> bool {

@@ -197,19 +197,23 @@ fn replacement_is_blocked_if_other_objects_rely_on_the_live_uid() {
     let new_default_account = account("default", "new").unmodified();
 
     let blocked = "Blocked Recreated!";
+    let (has_status, both) = ("Blocked HasStatus!", "Blocked HasStatus! Recreated!");
+    let role = || object("roles/shop/r", "r");
     let cases = [
-        (claim("old", ""), vec![claim("new", "")], blocked),
-        (claim("old", "").with("spec/x", 1), vec![claim("old", "")], "Replace"),
+        (role().with("x", 1), vec![role()], "Replace"),
+        (custom_resource("v1").with("x", 1), vec![custom_resource("v1")], has_status),
+        (claim("old", ""), vec![claim("new", "")], both),
+        (claim("old", "").with("spec/x", 1), vec![claim("old", "")], has_status),
         (claim("old", ""), vec![claim("old", "").encrypted()], blocked),
-        (claim("old", ""), vec![claim("old", "disk")], "Blocked VolumeBinding!"),
-        (unbound_volume("old"), vec![unbound_volume("new")], blocked),
+        (claim("old", ""), vec![claim("old", "disk")], "Blocked HasStatus! VolumeBinding!"),
+        (unbound_volume("old"), vec![unbound_volume("new")], both),
         (account("robot", "old"), vec![account("robot", "new").unmodified()], blocked),
         (account("default", "old"), vec![account("default", "new")], blocked),
         (account("default", "old"), vec![new_default_account.clone()], "Replace"),
         (account("default", "old"), vec![new_default_account, token("default", "new")], blocked),
-        (web("old"), vec![web("new")], "Replace"),
-        (web("old"), vec![web("new"), replica_set.clone()], blocked),
-        (web("new").with("spec/x", 1), vec![web("new"), replica_set], "Replace"),
+        (web("old"), vec![web("new")], has_status),
+        (web("old"), vec![web("new"), replica_set.clone()], both),
+        (web("new").with("spec/x", 1), vec![web("new"), replica_set], has_status),
         (web("old"), vec![web("old")], "Present"),
         (web("old"), vec![web("old").terminating()], "Replace Terminating"),
         (web("old"), vec![web("new").terminating()], "Blocked Terminating!"),
@@ -261,7 +265,8 @@ fn volume_is_written_only_if_kubernetes_would_not_reclaim_it() {
     let retained = volume("Retain", "Bound", "c");
     check(NO_FLAGS, &[(retained.clone(), "Create VolumeReclaim")], &[]);
     check(NO_FLAGS, &[(retained.clone().encrypted(), "Blocked Unchecked!")], &[]);
-    check(REPLACE, &[(retained, "Blocked VolumeBinding!")], &[volume("Retain", "Bound", "new")]);
+    let expected = "Blocked HasStatus! VolumeBinding!";
+    check(REPLACE, &[(retained, expected)], &[volume("Retain", "Bound", "new")]);
 }
 
 /// Wraps a value in Kubernetes' compression frame, as a single uncompressed DEFLATE block.
@@ -386,7 +391,7 @@ fn service_requires_available_cluster_ips_and_node_ports() {
         (web.clone(), address("other"), blocked),
         (web.clone(), address("web"), free),
         (web.clone(), other("", 0).encrypted(), "Create Unchecked! AddressUnallocated"),
-        (web.clone(), web.clone().with("spec/x", 1), "Replace"),
+        (web.clone(), web.clone().with("spec/x", 1), "Blocked HasStatus!"),
         (service("web", "10.97.0.5", 0), other("None", 0), blocked),
         (service("web", "fd01::5", 0), other("None", 0), blocked),
         (service("web", "10.96.0.5", 80), other("None", 0), blocked),
@@ -416,7 +421,10 @@ fn custom_resource_must_match_its_crd() {
         check(REPLACE, &[(custom_resource("v1"), expected), (needed, "-")], &[live]);
     }
 
-    let both = [(custom_resource("v1"), blocked), (definition(&["v1"]), blocked)];
+    let both = [
+        (custom_resource("v1"), blocked),
+        (definition(&["v1"]), "Blocked HasStatus! DefinitionMismatch!"),
+    ];
     check(REPLACE, &both, &[definition(&["v2"])]);
 }
 
@@ -590,8 +598,8 @@ fn node_requires_unused_pod_cidrs() {
         (node("new", &["10.0.1.128/25"]), blocked),
         (node("new", &["10.0.2.0/24", "fd00:1::/64"]), blocked),
         (node("new", &[]).encrypted(), "Create Unchecked!"),
-        (node("old", &["10.0.2.0/24"]), blocked),
-        (old.clone().with("spec/x", 1), "Replace"),
+        (node("old", &["10.0.2.0/24"]), "Blocked HasStatus! AddressConflict!"),
+        (old.clone().with("spec/x", 1), "Blocked HasStatus!"),
     ];
     for (live, expected) in cases {
         check(REPLACE, &[(old.clone(), expected)], &[live]);

@@ -28,7 +28,7 @@ const COMPACTION_INTERVAL_SECONDS: usize = 300;
 const COMPACTIONS_PER_HOUR: usize = 12;
 const RESTORE_NOW: &str = "restore now --kubernetes";
 /// The other commands that read the hour of changes.
-const READERS: [&str; 2] = ["diff latest now -A", "stream history -A --within=3650d"];
+const READERS: [&str; 3] = ["diff", "diff latest now -A", "stream history -A --within=3650d"];
 
 /// Runs the benchmark for each size, and compares the time per byte of the last and the first.
 pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
@@ -108,8 +108,8 @@ async fn run_with_size(settings: &Settings, megabytes: u64) -> anyhow::Result<Va
     }
 
     let stored_bytes = [stored.snapshot_bytes(), stored.bytes_up_to(i64::MAX)];
-    let [diff, history] = &readers;
-    let others = [&rclone, &etcdutl, &baseline.samples, diff, history];
+    let [recent, diff, history] = &readers;
+    let others = [&rclone, &etcdutl, &baseline.samples, recent, diff, history];
     Ok(report(size, stored_bytes, others, [&latest, &now]))
 }
 
@@ -140,11 +140,13 @@ async fn archive_an_hour(
     let mut etcd = UsedEtcd::start(settings, &repo.dir, megabytes, &[NO_FSYNC]).await?;
     let size = Db::open(LocalFile::open(&repo.dir.join("source/member/snap/db"))?)?.size();
     let client = used::connect(&etcd.endpoint).await;
+    etcd.used.deploy(&client).await;
     let mut agent = streaming::start_archiving(settings, repo, (&etcd.endpoint, &client)).await?;
 
     for _ in 0..COMPACTIONS_PER_HOUR {
         etcd.used.compact(&client).await;
         etcd.used.run_for(&client, COMPACTION_INTERVAL_SECONDS).await;
+        etcd.used.deploy(&client).await;
         let gaps = agent.wait_until_archived(settings, repo, &client).await?;
         ensure!(gaps == 0, "the change archive has a gap");
     }
@@ -194,10 +196,10 @@ impl Restores {
 fn report(
     size: u64,
     [snapshot_bytes, stored_bytes]: [u64; 2],
-    [rclone, etcdutl, baseline, diff, history]: [&Samples; 5],
+    [rclone, etcdutl, baseline, recent, diff, history]: [&Samples; 6],
     [latest, now]: [&Restores; 2],
 ) -> Value {
-    let samples = [rclone, etcdutl, &latest.samples, &now.samples, baseline, diff, history];
+    let samples = [rclone, etcdutl, &latest.samples, &now.samples, baseline, recent, diff, history];
     samples.iter().for_each(|samples| samples.print(size));
     let [plain_mb, snapshot_mb, stored_mb, latest_mb, now_mb] =
         [size, snapshot_bytes, stored_bytes, latest.downloaded_bytes, now.downloaded_bytes]
@@ -219,6 +221,7 @@ fn report(
         ("now, downloaded / stored", now_mb / stored_mb, "<= 1.2"),
         ("latest MiB", peak(latest), "<= 256"),
         ("now MiB", peak(now), "<= 256"),
+        ("diff without a point, seconds", recent.median(), "<= 5"),
         ("diff / now", diff.median() / now.samples.median(), "<= 1"),
         ("diff MiB / now MiB", diff.peak_mib().unwrap_or(f64::NAN) / peak(now), "<= 1"),
     ]);

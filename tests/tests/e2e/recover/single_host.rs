@@ -329,6 +329,8 @@ fn nospace_alarm_is_cleared_by_one_command_unless_live_data_fills_the_quota() {
         });
         let refused = rounds.find(|reclaimed| reclaimed.code != 0).unwrap().assert_code(1);
         refused.assert_stderr("/registry/events").assert_stderr("--quota-backend-bytes=");
+        let diagnosis = host.wait_for_diagnosis("no_space").to_string();
+        assert!(diagnosis.contains("events take") && diagnosis.contains("etcdr diff"));
     });
 }
 

@@ -50,6 +50,8 @@ fn secret_under_a_kms_plugin_comes_back_through_undelete() {
     let refusal = change_secret(&mut kubernetes, &provider);
 
     let (undelete, endpoint) = (next_command(&refusal, "undelete"), kubernetes.cluster.endpoint());
-    kubernetes.sh(&format!("{undelete} --endpoints {endpoint} --yes --warnings-ok --watch 0s"));
+    // On a control-plane host, etcdr finds both of these.
+    let host = format!("--endpoints {endpoint} --encryption-config encryption.json");
+    kubernetes.sh(&format!("{undelete} {host} --yes --warnings-ok --watch 0s"));
     assert_eq!(kubernetes.get("secret/db", ".data.password"), "Z29vZA==");
 }

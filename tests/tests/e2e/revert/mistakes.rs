@@ -101,6 +101,15 @@ fn operator_acts_on_a_reverted_resource_and_keeps_its_status() {
 
     kubernetes.sh(&format!("{DEFINITION} database db '{{access: internal}}' | kubectl apply -f -"));
     kubernetes.wait_for("grep internal applied");
+
+    // Old bytes need --force, and even then the operator acts and the status stays.
+    let endpoint = kubernetes.cluster.endpoint();
+    let undelete = format!("etcdr undelete latest database/db -n shop --endpoints {endpoint}");
+    let undelete = format!("{undelete} --replace --yes --watch 0s");
+    assert!(kubernetes.try_sh(&undelete).assert_code(21).stdout_text().contains("etcdr revert"));
+    kubernetes.sh(&format!("{undelete} --force"));
+    kubernetes.wait_for("grep private applied");
+    assert_eq!(kubernetes.get("database/db", ".status.primary"), "db-2");
 }
 
 #[test]
@@ -128,7 +137,7 @@ fn helm_upgrade_is_taken_back_by_helm() {
     kubernetes.sh(&format!("{command}; {}", command.replace(" --dry-run", "")));
     assert_eq!(kubernetes.dump("cm"), good);
     assert_eq!(next_command(&kubernetes.report(&revert, 3), "helm"), "helm history blog -n shop");
-    kubernetes.sh("helm upgrade blog ./blog --reuse-values --set size=1");
+    kubernetes.sh("helm upgrade blog ./blog --reuse-values --set size=big");
     assert_eq!(kubernetes.get("cm/blog", ".data.color"), "blue");
     assert_eq!(kubernetes.sh("kubectl get secrets -l status=deployed -o name | wc -l"), "1");
 }
@@ -161,6 +170,14 @@ END",
     kubernetes.wait_for(&has_image("good"));
     kubernetes.sh("kubectl set image ds/logs logs=next");
     kubernetes.wait_for(&has_image("next"));
+
+    // A forced replacement is stored as JSON, which the API server must read.
+    let generation: u64 = kubernetes.get("ds/logs", ".metadata.generation").parse().unwrap();
+    kubernetes.wait_for("kubectl wait ds/logs --for jsonpath={.status.updatedNumberScheduled}=1");
+    let undelete = "etcdr undelete latest ds/logs -n shop --replace --force --yes --watch 0s";
+    kubernetes.sh(&format!("{undelete} --endpoints {}", kubernetes.cluster.endpoint()));
+    assert_eq!(kubernetes.dump("ds"), good);
+    assert_eq!(kubernetes.get("ds/logs", ".metadata.generation"), (generation + 1).to_string());
 }
 
 #[test]
@@ -241,6 +258,10 @@ fn objects_of_a_controller_that_has_filled_etcd_are_deleted() {
     fs::write(kubernetes.backup.path("report"), "x".repeat(700_000)).unwrap();
     kubernetes.sh("while kubectl create configmap scan-$SRANDOM --from-file report --field-manager scanner; do :; done");
     assert!(kubernetes.cluster.ctl(&["alarm", "list"]).contains("NOSPACE"));
+    let endpoint = kubernetes.cluster.endpoint();
+    let status = kubernetes.try_sh(&format!("ETCDR_ENDPOINTS={endpoint} etcdr status 2>&1"));
+    let status = status.stdout_text();
+    assert!(status.contains("configmaps take") && status.contains("etcdr diff"), "{status}");
 
     let writer = &kubernetes.recent()["writers"][0];
     assert_eq!([&writer["manager"], &writer["kind"]], ["scanner", "configmaps"]);
@@ -253,4 +274,27 @@ fn objects_of_a_controller_that_has_filled_etcd_are_deleted() {
     cluster.ctl(&["defrag"]);
     cluster.ctl(&["alarm", "disarm"]);
     kubernetes.sh("kubectl create configmap next --from-file report");
+}
+
+#[test]
+#[ignore = "long: starts an API server"]
+fn resource_whose_finalizer_has_run_comes_back_without_its_status() {
+    let Some(mut kubernetes) = Kubernetes::start() else { return };
+    kubernetes.sh(&format!(
+        "{DEFINITION} for name in kept finalized; do
+            database $name '{{size: 1}}' | kubectl apply -f -
+            kubectl patch database/$name --subresource status --type merge -p 'status: {{disk: a}}'
+        done
+        kubectl patch database/finalized --type merge -p 'metadata: {{finalizers: [a.io/disk]}}'"
+    ));
+    kubernetes.start_agent();
+    kubernetes.sh(&format!(
+        "kubectl delete databases --all --wait=false
+        kubectl patch database/finalized --type merge -p 'metadata: {{finalizers: null}}'
+        etcdr undelete latest databases -n shop --yes --watch 0s --endpoints {}",
+        kubernetes.cluster.endpoint()
+    ));
+    assert_eq!(kubernetes.get("databases", ".items[*].spec.size"), "1 1");
+    assert_eq!(kubernetes.get("database/kept", ".status.disk"), "a");
+    assert_eq!(kubernetes.get("database/finalized", ".status"), "");
 }

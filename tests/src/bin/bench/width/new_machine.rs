@@ -59,6 +59,7 @@ pub(super) fn run(settings: &Settings, mut aged: AgedRepository) -> anyhow::Resu
         measure_row(name, command.env("HOME", home.path()).arg("--quiet"), &[&aged.bucket])
     };
     let restore = measure("restore now", &["restore", "now", "--kubernetes", "--data-dir=now"]);
+    let recent = measure("diff", &["diff", "--warnings-ok"]);
     let diagnosis = measure("recover", &["recover", "--manifests", &manifests]);
     let endpoint = aged.cluster.endpoint().to_owned();
     let etcdctl = settings.tool("etcdctl");
@@ -92,12 +93,13 @@ pub(super) fn run(settings: &Settings, mut aged: AgedRepository) -> anyhow::Resu
     println!("recover --yes, until etcd serves: {outage:.1} s");
     let waited = seconds(&diagnosis) + outage;
     let ratios = check_goals(&[
+        ("diff, s", seconds(&recent), "<= 5"),
         ("diagnosis, s", seconds(&diagnosis), "<= 5"),
         ("--yes / diagnosis, restore, start", outage / parts, "<= 1"),
         ("both / rclone, etcdutl, start", waited / (seconds(&download) + until_served), "-"),
     ]);
     Ok(json!({
-        "rows": [restore, diagnosis, recovery, download],
+        "rows": [restore, recent, diagnosis, recovery, download],
         "seconds_until_served": outage,
         "etcdutl_seconds": etcdutl,
         "etcd_start_seconds": start,
