@@ -878,6 +878,7 @@ mod tests {
         type Change = fn(&mut RestoreRequest);
         let base = || {
             let mut base = request(THREE_MEMBERS, vec![target("a", "/x/a")]);
+            base.source.facts.revision = Revision(MAX_GUESSABLE_REVISION.0 + 1);
             base.options.bump = Bump::By(7);
             base.options.mark_compacted = true;
             base
@@ -948,6 +949,18 @@ mod tests {
             let id = plan(request).unwrap().report.cluster_id;
             assert!(seen_ids.insert(id), "other {number} has the id of another one");
         }
+    }
+
+    #[test]
+    fn cluster_id_of_a_new_database_depends_on_its_position_and_on_no_value() {
+        let cluster_id = |contents: &[u8], index| {
+            let mut request = request(THREE_MEMBERS, vec![target("a", "/x/a")]);
+            request.source.sha256 = Sha256Digest::of(contents);
+            request.source.facts.raft_index = Some(RaftIndex(index));
+            plan(request).unwrap().report.cluster_id
+        };
+        assert_eq!(cluster_id(b"a", 70), cluster_id(b"b", 70));
+        assert_ne!(cluster_id(b"a", 70), cluster_id(b"a", 71));
     }
 
     fn reverse_members(initial: &str) -> String {

@@ -209,7 +209,10 @@ fn live_object_must_be_the_changed_one() {
 
 #[test]
 fn steps_that_can_destroy_data_need_their_kind() {
-    let set = |replicas: u8, policy: &str| json!({"spec": {"replicas": replicas, "persistentVolumeClaimRetentionPolicy": {"whenScaled": policy}}});
+    let set = |replicas: u8, policy: &str| {
+        let policy = json!({"whenScaled": policy});
+        json!({"spec": {"replicas": replicas, "persistentVolumeClaimRetentionPolicy": policy}})
+    };
     let any = Value::Null;
     let cases = [
         ("persistentvolumes", Write::Replace(any.clone()), true),
@@ -331,7 +334,10 @@ fn edits(half: usize) -> impl Strategy<Value = Vec<Edit>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(142), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        rng_seed: prop::test_runner::RngSeed::Fixed(142),
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn revert_undoes_exactly_the_selected_change_and_its_revert_restores_it(
@@ -347,7 +353,8 @@ proptest! {
         let live = last.edited(&later, "operator");
 
         let good = first.edited(&between, "operator").edited(&later, "operator");
-        prop_assert_eq!(live.reverted(&[&first, &one, &two, &last]), sorted_spec(&good.to_object()));
+        let reverted = live.reverted(&[&first, &one, &two, &last]);
+        prop_assert_eq!(reverted, sorted_spec(&good.to_object()));
 
         let values = good.0.map(|slot| slot.map(|(value, _)| value));
         let reverted = live.edited(&Vec::from_iter(values.into_iter().enumerate()), "etcdr");

@@ -64,7 +64,11 @@ pub fn is_terminating(object: &Value) -> bool {
 /// Returns only the type and the metadata of an object, which are enough to delete it.
 #[must_use]
 pub fn outline(object: &Value) -> Value {
-    json!({"apiVersion": object["apiVersion"], "kind": object["kind"], "metadata": object["metadata"]})
+    json!({
+        "apiVersion": object["apiVersion"],
+        "kind": object["kind"],
+        "metadata": object["metadata"],
+    })
 }
 
 pub(crate) fn uid(object: &Value) -> &str {

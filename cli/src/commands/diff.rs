@@ -37,8 +37,8 @@ pub(super) mod render;
 /// nothing, or if the change archive ends more than five minutes ago.
 ///
 /// The values of Secrets are never printed. These are printed only if you name the object or key
-/// individually: values that are encrypted at rest, keys outside Kubernetes, Helm's records, embedded
-/// Secrets, private keys, unknown fields, and values whose names suggest a credential.
+/// individually: values that are encrypted at rest, keys outside Kubernetes, Helm's records,
+/// embedded Secrets, private keys, unknown fields, and values whose names suggest a credential.
 ///
 /// At most 10,000 objects are listed, with 100 fields each, from at most 256 MiB of values. A long
 /// value is shown as a unified diff, and `--output json` also has values of up to 32 KiB whole.
@@ -230,7 +230,8 @@ impl Args {
     }
 }
 
-/// Takes the plain keys that have changed since `to` out of the revert. Returns a note if it cannot.
+/// Takes the plain keys that have changed since `to` out of the revert. Returns a note if it
+/// cannot.
 async fn exclude_changed_again(
     to: &ResolvedWithNotices<Keyspace>,
     differences: &mut Differences,

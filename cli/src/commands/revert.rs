@@ -3,6 +3,7 @@
 use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
+use clap::builder::NonEmptyStringValueParser;
 use etcdr_operations::exit_code;
 use etcdr_operations::get::ChosenKeyspace;
 use etcdr_operations::revert::{self, RevertCommand};
@@ -25,10 +26,11 @@ mod render;
 
 /// Take back a change through the Kubernetes API server
 ///
-/// Like `git revert`, it makes a new edit: it applies the inverse of the writes between two recovery
-/// points to the live objects, with your kubeconfig. It needs no access to etcd. Edited fields get
-/// their earlier values, created objects are deleted, and deleted objects are created again. The
-/// status and all later changes stay. `etcdr diff` prints the command for each recent change.
+/// Like `git revert`, it makes a new edit: it applies the inverse of the writes between two
+/// recovery points to the live objects, with your kubeconfig. It needs no access to etcd. Edited
+/// fields get their earlier values, created objects are deleted, and deleted objects are created
+/// again. The status and all later changes stay. `etcdr diff` prints the command for each recent
+/// change.
 ///
 /// Only the writes of tools are taken back: kubectl, k9s, Lens, web consoles, Helm, Terraform,
 /// Argo CD, Flux and etcdr. For a Helm upgrade, it prints `helm rollback` instead.
@@ -64,7 +66,7 @@ pub(super) struct Args {
     objects: ObjectFlags,
 
     /// Take back the writes of the field managers that start with PREFIX, instead of those of tools
-    #[arg(long, value_name = "PREFIX", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "PREFIX", value_parser = NonEmptyStringValueParser::new())]
     by: Vec<String>,
 
     /// Write the changes

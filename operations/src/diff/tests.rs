@@ -258,7 +258,10 @@ fn credentials_are_shown_only_if_the_object_is_named() {
         }
     }
 
-    let harmless = |it: &str| json!({"secret": {"secretName": it}, "key": it, "image": format!("token-api:{it}")});
+    let harmless = |it: &str| {
+        let image = format!("token-api:{it}");
+        json!({"secret": {"secretName": it}, "key": it, "image": image})
+    };
     let found =
         describe(&rules(named("cm")), "configmaps/a/b", &harmless("x"), &harmless("visible"));
     assert_eq!(found.matches("visible").count(), 3, "{found}");

@@ -13,7 +13,7 @@ pub struct Commands {
 }
 
 impl Commands {
-    /// Returns `etcdr SUBCOMMAND POINT… NAME… FLAG…`.
+    /// Returns a command with its points, names and flags, in that order.
     #[must_use]
     pub fn build(
         &self,

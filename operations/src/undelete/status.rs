@@ -20,8 +20,8 @@ const BUILT_IN_GROUPS: [&str; 2] = ["apiextensions.k8s.io", "apiregistration.k8s
 const BUILT_IN_FINALIZERS: [&str; 2] = ["foregroundDeletion", "orphan"];
 
 impl Plan {
-    /// Gives a forced replacement the live status, and removes the status of a custom resource whose
-    /// finalizers have run.
+    /// Gives a forced replacement the live status, and removes the status of a custom resource
+    /// whose finalizers have run.
     pub(super) async fn correct_statuses(
         &mut self,
         client: &Client,
@@ -135,7 +135,10 @@ mod tests {
 
     #[test]
     fn replacement_keeps_the_live_status_and_never_writes_an_encrypted_object_in_clear() {
-        let object = |generation, spec, status| json!({"metadata": {"generation": generation}, "spec": spec, "status": status});
+        let object = |generation, spec, status| {
+            let metadata = json!({"generation": generation});
+            json!({"metadata": metadata, "spec": spec, "status": status})
+        };
         let [old, live] = [object(1, "good", 1), object(4, "bad", 2)].map(|it| it.to_string());
         let merged = with_live_status(KEY, old.as_bytes(), live.as_bytes()).unwrap();
         assert_eq!(serde_json::from_slice::<Value>(&merged).unwrap(), object(5, "good", 2));

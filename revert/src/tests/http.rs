@@ -76,7 +76,8 @@ async fn dry_runs_of_deletions_are_guarded_bounded_and_throttled() {
     });
 
     let file = tempfile::NamedTempFile::new().unwrap();
-    let config = json!({"current-context": "a", "clusters": [{"name": "a", "cluster": {"server": server}}],
+    let config = json!({"current-context": "a",
+        "clusters": [{"name": "a", "cluster": {"server": server}}],
         "contexts": [{"name": "a", "context": {"cluster": "a"}}]});
     std::fs::write(&file, config.to_string()).unwrap();
     let kubeconfig = Kubeconfig { path: Some(file.path().into()), ..Kubeconfig::default() };

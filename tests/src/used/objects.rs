@@ -108,11 +108,12 @@ impl ObjectSource {
     pub(super) fn scaled_deployment(namespace: usize, replicas: usize) -> (Bytes, Bytes) {
         let namespace = format!("team-{namespace}");
         let fields = json!({"f:spec": {"f:replicas": {}}});
+        let entry = json!({"manager": "kubectl", "operation": "Update", "fieldsV1": fields});
         let value = json!({
             "apiVersion": "apps/v1", "kind": "Deployment", "spec": {"replicas": replicas},
             "metadata": {
                 "name": "web", "namespace": namespace, "uid": format!("{VALUE_MARKER}-{namespace}"),
-                "managedFields": [{"manager": "kubectl", "operation": "Update", "fieldsV1": fields}],
+                "managedFields": [entry],
             },
         });
         (format!("/registry/deployments/{namespace}/web").into(), value.to_string().into())

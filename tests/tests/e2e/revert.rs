@@ -30,7 +30,9 @@ const DEFINITION: &str = "kubectl apply -f - <<END
    schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}
 END
 kubectl wait --for condition=established crd/databases.example.com --timeout 60s
-database() { echo \"{apiVersion: example.com/v1, kind: Database, metadata: {name: $1}, spec: $2}\"; }
+database() {
+  echo \"{apiVersion: example.com/v1, kind: Database, metadata: {name: $1}, spec: $2}\"
+}
 ";
 
 /// An API server with the namespace `shop`, which is that of the kubeconfig.
@@ -66,11 +68,15 @@ impl Kubernetes {
 
     fn start_api_server(&mut self, flags: &[&str]) {
         let server = format!("https://127.0.0.1:{}", self.port);
-        let context = |name| json!({"name": name, "context": {"cluster": "a", "user": name, "namespace": "shop"}});
+        let context = |name| {
+            let context = json!({"cluster": "a", "user": name, "namespace": "shop"});
+            json!({"name": name, "context": context})
+        };
+        let cluster = json!({"server": server, "certificate-authority": self.certs.ca});
         let user = |name| json!({"name": name, "user": {"token": name}});
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "admin",
-            "clusters": [{"name": "a", "cluster": {"server": server, "certificate-authority": self.certs.ca}}],
+            "clusters": [{"name": "a", "cluster": cluster}],
             "contexts": [context("admin"), context("viewer")],
             "users": [user("admin"), user("viewer")],
         });
@@ -81,10 +87,12 @@ impl Kubernetes {
 
         let [cert, key] = [&self.certs.server.cert, &self.certs.server.key].map(|it| it.display());
         let line = format!(
-            "--etcd-servers={} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={} \
+            "--etcd-servers={} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 \
+             --secure-port={} \
              --endpoint-reconciler-type=none --tls-cert-file={cert} --tls-private-key-file={key} \
              --service-account-key-file={cert} --service-account-signing-key-file={key} \
-             --service-account-issuer=https://issuer.invalid --service-cluster-ip-range=10.96.0.0/16 \
+             --service-account-issuer=https://issuer.invalid \
+             --service-cluster-ip-range=10.96.0.0/16 \
              --token-auth-file={tokens} --authorization-mode=RBAC \
              --disable-admission-plugins=ServiceAccount,StorageObjectInUseProtection",
             self.cluster.endpoint(),

@@ -81,7 +81,8 @@ pub(super) struct TargetFlags {
     /// - The cluster token and the member list.
     ///
     /// - The SHA-256 hash of the database that you restore from. Up to revision 1,000, its members
-    ///   and its position in the Raft log count instead, so that the ID confirms no guess at a value.
+    ///   and its position in the Raft log count instead, so that the ID confirms no guess at a
+    ///   value.
     ///
     /// - The amount by which the restore raises etcd's revision (`--bump-revision`).
     ///

@@ -126,8 +126,8 @@ impl Version {
     }
 }
 
-/// Resolves the custom kinds of `selector` through the CRDs of the keyspaces. Also returns the first
-/// argument that is neither a known kind, nor matches a key in one of them.
+/// Resolves the custom kinds of `selector` through the CRDs of the keyspaces. Also returns the
+/// first argument that is neither a known kind, nor matches a key in one of them.
 ///
 /// # Errors
 /// Fails if a keyspace is corrupt or cannot be read, or if the selector is ambiguous.

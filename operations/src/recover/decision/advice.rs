@@ -233,9 +233,10 @@ impl Case<'_> {
         if let Some(finding) = &self.facts.filling_kind {
             let why = format!(
                 "{finding} Compaction does not free live objects. To see their writer, and the \
-                 command that deletes them:"
+                 command that deletes them, run this where the decryption key is:"
             );
-            steps.push(Step::here(why, self.request.render_command(Subcommand::Diff.command())));
+            let diff = self.request.render_command(Subcommand::Diff.command());
+            steps.push(Step::new(Place::Described, why, [diff]));
         }
         steps
     }

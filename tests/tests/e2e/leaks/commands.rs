@@ -44,7 +44,7 @@ const COMMANDS: [&str; 51] = [
     "undelete /deleted --yes",
     "diff @r2 now",
     "diff",
-    "revert @r2 now",
+    "revert @r2 now /secret",
     "undelete latest /secret --to objects.age --recipient keys/recipient.txt",
     "timeline",
     "status --agent SOCKET",

@@ -15,7 +15,8 @@ claim() { echo \"---
  spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Gi}}}}\"; }
 volume() { echo \"---
 {apiVersion: v1, kind: PersistentVolume, metadata: {name: $1}, spec: {capacity: {storage: 1Gi},
- accessModes: [ReadWriteOnce], csi: {driver: a, volumeHandle: $1}, persistentVolumeReclaimPolicy: $2}}\"; }
+ accessModes: [ReadWriteOnce], csi: {driver: a, volumeHandle: $1},
+ persistentVolumeReclaimPolicy: $2}}\"; }
 ";
 
 #[test]
@@ -29,7 +30,8 @@ fn dangerous_steps_are_skipped_and_containers_are_never_deleted() {
     kubernetes.start_agent();
     kubernetes.sh(&format!(
         "{MANIFESTS} {DEFINITION}
-        {{ set_of scaled 3; set_of created 1; claim data; volume edited Retain; volume disk Delete; }} | kubectl apply -f -
+        {{ set_of scaled 3; set_of created 1; claim data
+          volume edited Retain; volume disk Delete; }} | kubectl apply -f -
         database db '{{}}' | kubectl apply -f -; kubectl create namespace new
         kubectl delete job/migrate pod/debug; kubectl create configmap harmless --from-literal a=b"
     ));
@@ -62,8 +64,10 @@ fn dangerous_steps_are_skipped_and_containers_are_never_deleted() {
 fn nothing_is_created_while_a_deleted_claim_is_missing() {
     let Some(mut kubernetes) = Kubernetes::start() else { return };
     kubernetes.sh(&format!(
-        "{MANIFESTS} set_of db 1 | kubectl apply -f -; claim data-db-0 | kubectl create --field-manager controller -f -
-        echo '{{apiVersion: v1, kind: ServiceAccount, metadata: {{name: app}}}}' | kubectl apply -f -"
+        "{MANIFESTS} set_of db 1 | kubectl apply -f -
+        claim data-db-0 | kubectl create --field-manager controller -f -
+        echo '{{apiVersion: v1, kind: ServiceAccount, metadata: {{name: app}}}}' |
+            kubectl apply -f -"
     ));
     let (good, claim_uid) =
         (kubernetes.dump("sts,pvc,sa"), kubernetes.get("pvc/data-db-0", ".metadata.uid"));

@@ -9,7 +9,8 @@ use super::{Kubernetes, next_command, outcomes};
 
 /// Changes a Secret that `provider` encrypts, and returns the preview of the printed command.
 fn change_secret(kubernetes: &mut Kubernetes, provider: &Value) -> Value {
-    let config = json!({"apiVersion": "apiserver.config.k8s.io/v1", "kind": "EncryptionConfiguration",
+    let config = json!({"apiVersion": "apiserver.config.k8s.io/v1",
+        "kind": "EncryptionConfiguration",
         "resources": [{"resources": ["secrets"], "providers": [provider]}]});
     fs::write(kubernetes.backup.path("encryption.json"), config.to_string()).unwrap();
     kubernetes.start_api_server(&["--encryption-provider-config=encryption.json"]);
@@ -46,7 +47,8 @@ fn secret_under_a_kms_plugin_comes_back_through_undelete() {
     let Some(mut kubernetes) = Kubernetes::without_api_server(&[]) else { return };
     let socket = kubernetes.backup.path("kms.sock");
     kubernetes.start_test_controller("kms", &socket);
-    let provider = json!({"kms": {"apiVersion": "v2", "name": "test", "endpoint": format!("unix://{socket}")}});
+    let url = format!("unix://{socket}");
+    let provider = json!({"kms": {"apiVersion": "v2", "name": "test", "endpoint": url}});
     let refusal = change_secret(&mut kubernetes, &provider);
 
     let (undelete, endpoint) = (next_command(&refusal, "undelete"), kubernetes.cluster.endpoint());

@@ -8,10 +8,10 @@ use super::{Kubernetes, next_command, outcomes};
 
 /// Edits two ConfigMaps, of which Flux tracks `a`, and returns the printed command.
 fn make_mistake(kubernetes: &mut Kubernetes) -> String {
-    kubernetes.sh(
-        "for name in a b; do kubectl create configmap $name --from-literal x=good --from-literal y=good; done
-        kubectl label cm/a kustomize.toolkit.fluxcd.io/{name=apps,namespace=flux}",
-    );
+    kubernetes.sh("for name in a b; do
+            kubectl create configmap $name --from-literal x=good --from-literal y=good
+        done
+        kubectl label cm/a kustomize.toolkit.fluxcd.io/{name=apps,namespace=flux}");
     kubernetes.start_agent();
     kubernetes.sh("kubectl patch cm/a cm/b -p 'data: {x: bad, \"y\": bad}'");
     kubernetes.newest_command()
@@ -45,7 +45,8 @@ fn wrong_context_permission_or_credentials_write_nothing() {
     for plugin in ["echo s3cr3t; echo s3cr3t >&2; exit 1", "echo \"{token: s3cr3t\""] {
         kubernetes.sh(&format!(
             "printf '#!/bin/sh\\n%s' '{plugin}' >plugin; chmod +x plugin
-            kubectl config set-credentials plugin --exec-command $PWD/plugin --exec-api-version client.authentication.k8s.io/v1beta1
+            kubectl config set-credentials plugin --exec-command $PWD/plugin \
+                --exec-api-version client.authentication.k8s.io/v1beta1
             kubectl config set-context plugin --cluster a --user plugin"
         ));
         let failed = kubernetes.try_sh(&format!("{command} --context plugin")).assert_code(12);
@@ -100,7 +101,8 @@ fn interrupted_run_is_finished_by_the_next() {
     let apply = |value: &str| {
         format!(
             "for n in $(seq 200); do echo \"---
-{{apiVersion: v1, kind: ConfigMap, metadata: {{name: c$n}}, data: {{x: {value}}}}}\"; done | kubectl apply --server-side -f -"
+{{apiVersion: v1, kind: ConfigMap, metadata: {{name: c$n}}, data: {{x: {value}}}}}\"
+            done | kubectl apply --server-side -f -"
         )
     };
     kubernetes.sh(&apply("good"));
@@ -118,7 +120,8 @@ fn interrupted_run_is_finished_by_the_next() {
     run.signal("INT");
     assert_eq!(run.wait(), 130, "{}", run.log());
     // This is what a run leaves if it stops between its two requests for an object.
-    kubernetes.sh("kubectl patch cm/c1 -p 'data: {x: other}'; kubectl patch cm/c1 -p 'data: {x: good}' --field-manager etcdr");
+    kubernetes.sh("kubectl patch cm/c1 -p 'data: {x: other}'
+        kubectl patch cm/c1 -p 'data: {x: good}' --field-manager etcdr");
 
     kubernetes.follow(&command, 0);
     assert_eq!(kubernetes.dump("cm"), good);

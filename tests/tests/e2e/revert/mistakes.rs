@@ -11,10 +11,12 @@ use super::{DEFINITION, Kubernetes, next_command, outcomes};
 /// Defines `app REPLICAS PASSWORD ENTRIES`, which prints the manifests of an application.
 const APP: &str = "app() { cat <<END
 {apiVersion: apps/v1, kind: Deployment, metadata: {name: web, labels: {app: shop}},
- spec: {replicas: $1, selector: {matchLabels: {app: web}}, template: {metadata: {labels: {app: web}},
+ spec: {replicas: $1, selector: {matchLabels: {app: web}},
+ template: {metadata: {labels: {app: web}},
   spec: {containers: [{name: web, image: 'shop:$1', env: [{name: DB_PASSWORD, value: $2}]}]}}}}
 ---
-{apiVersion: v1, kind: Secret, metadata: {name: db, labels: {app: shop}}, stringData: {password: $2}}
+{apiVersion: v1, kind: Secret, metadata: {name: db, labels: {app: shop}},
+ stringData: {password: $2}}
 ---
 {apiVersion: v1, kind: ConfigMap, metadata: {name: prices, labels: {app: shop}}, data: {$3}}
 END
@@ -35,7 +37,8 @@ fn apply_of_the_wrong_environment_is_taken_back_and_so_is_the_revert() {
 
     kubernetes.sh(&format!(
         "{APP} {{ app 1 hunter3 'apple: staging, plum: c'; echo '---
-{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: deny}}, spec: {{podSelector: {{}}}}}}'
+{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: deny}},
+ spec: {{podSelector: {{}}}}}}'
         }} | kubectl apply --server-side -f - && kubectl delete service web"
     ));
     let bad = kubernetes.dump(kinds);
@@ -79,7 +82,8 @@ fn operator_acts_on_a_reverted_resource_and_keeps_its_status() {
     let Some(mut kubernetes) = Kubernetes::start() else { return };
     let set_primary = |name| {
         format!(
-            "kubectl patch database/db --subresource status --type merge -p 'status: {{primary: {name}}}'"
+            "kubectl patch database/db --subresource status --type merge \
+             -p 'status: {{primary: {name}}}'"
         )
     };
     kubernetes.sh(&format!(
@@ -106,7 +110,7 @@ fn operator_acts_on_a_reverted_resource_and_keeps_its_status() {
     let endpoint = kubernetes.cluster.endpoint();
     let undelete = format!("etcdr undelete latest database/db -n shop --endpoints {endpoint}");
     let undelete = format!("{undelete} --replace --yes --watch 0s");
-    assert!(kubernetes.try_sh(&undelete).assert_code(21).stdout_text().contains("etcdr revert"));
+    assert!(kubernetes.try_sh(&undelete).assert_code(3).stdout_text().contains("etcdr revert"));
     kubernetes.sh(&format!("{undelete} --force"));
     kubernetes.wait_for("grep private applied");
     assert_eq!(kubernetes.get("database/db", ".status.primary"), "db-2");
@@ -117,8 +121,10 @@ fn operator_acts_on_a_reverted_resource_and_keeps_its_status() {
 fn helm_upgrade_is_taken_back_by_helm() {
     let Some(mut kubernetes) = Kubernetes::start() else { return };
     kubernetes.sh(
-        "mkdir -p blog/templates; echo '{apiVersion: v2, name: blog, version: 1.0.0}' >blog/Chart.yaml
-        printf 'apiVersion: v1\\nkind: ConfigMap\\nmetadata: {name: blog}\\ndata: {{ toJson .Values }}' >blog/templates/a.yaml
+        "mkdir -p blog/templates
+        echo '{apiVersion: v2, name: blog, version: 1.0.0}' >blog/Chart.yaml
+        printf 'apiVersion: v1\\nkind: ConfigMap\\nmetadata: {name: blog}\\n' >blog/templates/a.yaml
+        echo 'data: {{ toJson .Values }}' >>blog/templates/a.yaml
         helm install blog ./blog --set color=red; helm upgrade blog ./blog --set color=blue",
     );
     let good = kubernetes.dump("cm");
@@ -150,15 +156,14 @@ fn daemon_set_replaces_its_bad_pods() {
     let has_image = |image| {
         format!("[ \"$(kubectl get pods -o 'jsonpath={{..containers[*].image}}')\" = {image} ]")
     };
-    kubernetes.sh(
-        "kubectl create -f - <<END
+    kubernetes.sh("kubectl create -f - <<END
 {apiVersion: v1, kind: Node, metadata: {name: a}}
 ---
-{apiVersion: apps/v1, kind: DaemonSet, metadata: {name: logs}, spec: {selector: {matchLabels: {a: b}},
+{apiVersion: apps/v1, kind: DaemonSet, metadata: {name: logs},
+ spec: {selector: {matchLabels: {a: b}},
  template: {metadata: {labels: {a: b}},
   spec: {tolerations: [operator: Exists], containers: [{name: logs, image: good}]}}}}
-END",
-    );
+END");
     kubernetes.wait_for(&has_image("good"));
     let good = kubernetes.dump("ds");
     kubernetes.start_agent();
@@ -185,20 +190,21 @@ END",
 fn writes_of_controllers_stay() {
     let Some(mut kubernetes) = Kubernetes::start() else { return };
     kubernetes.sh(&format!(
-        "{DEFINITION} database block '{{allocations: [1]}}' | kubectl create --field-manager calico -f -
+        "{DEFINITION} database block '{{allocations: [1]}}' |
+            kubectl create --field-manager calico -f -
         kubectl create configmap prices --from-literal apple=1
         kubectl create --field-manager csi-provisioner -f - <<END
 {{apiVersion: v1, kind: PersistentVolume, metadata: {{name: disk}},
- spec: {{capacity: {{storage: 1Gi}}, accessModes: [ReadWriteOnce], csi: {{driver: a, volumeHandle: b}}}}}}
+ spec: {{capacity: {{storage: 1Gi}}, accessModes: [ReadWriteOnce],
+  csi: {{driver: a, volumeHandle: b}}}}}}
 END"
     ));
     kubernetes.start_agent();
-    kubernetes.sh(
-        "kubectl patch cm/prices -p 'data: {apple: wrong}'
+    kubernetes.sh("kubectl patch cm/prices -p 'data: {apple: wrong}'
         kubectl patch cm/prices -p 'data: {certificate: renewed}' --field-manager cert-manager
-        kubectl patch database/block --type merge -p 'spec: {allocations: [1, 2]}' --field-manager calico
-        kubectl patch pv/disk -p 'spec: {capacity: {storage: 2Gi}}' --field-manager csi-resizer",
-    );
+        kubectl patch database/block --type merge -p 'spec: {allocations: [1, 2]}' \
+            --field-manager calico
+        kubectl patch pv/disk -p 'spec: {capacity: {storage: 2Gi}}' --field-manager csi-resizer");
 
     assert_eq!(kubernetes.recent()["changes"].as_array().unwrap().len(), 1);
     let diff = kubernetes.report("etcdr diff latest", 0);
@@ -217,7 +223,8 @@ fn old_edit_and_scale_to_zero_are_found_behind_later_edits() {
     kubernetes.sh(&format!(
         "{APP} app 2 a 'apple: a' | kubectl apply -f -
         kubectl create deployment api --image api --field-manager operator
-        kubectl patch deploy/api --subresource scale --type merge -p 'spec: {{replicas: 7}}' --field-manager autoscaler"
+        kubectl patch deploy/api --subresource scale --type merge -p 'spec: {{replicas: 7}}' \
+            --field-manager autoscaler"
     ));
     kubernetes.start_agent();
     kubernetes.sh("kubectl set env deploy/web TIMEOUT=0");
@@ -256,11 +263,15 @@ fn objects_of_a_controller_that_has_filled_etcd_are_deleted() {
     let good = kubernetes.dump("cm");
     kubernetes.start_agent();
     fs::write(kubernetes.backup.path("report"), "x".repeat(700_000)).unwrap();
-    kubernetes.sh("while kubectl create configmap scan-$SRANDOM --from-file report --field-manager scanner; do :; done");
+    kubernetes.sh(
+        "while kubectl create configmap scan-$SRANDOM --from-file report --field-manager scanner
+        do :; done",
+    );
     assert!(kubernetes.cluster.ctl(&["alarm", "list"]).contains("NOSPACE"));
-    let endpoint = kubernetes.cluster.endpoint();
-    let status = kubernetes.try_sh(&format!("ETCDR_ENDPOINTS={endpoint} etcdr status 2>&1"));
-    let status = status.stdout_text();
+    let config = json!({"etcd": {"endpoint": kubernetes.cluster.endpoint()},
+        "agent": {"admin": {"listen": format!("unix://{}", kubernetes.backup.path("one.sock"))}}});
+    fs::write(kubernetes.backup.path("member.json"), config.to_string()).unwrap();
+    let status = kubernetes.try_sh("etcdr status --config member.json 2>&1").stdout_text();
     assert!(status.contains("configmaps take") && status.contains("etcdr diff"), "{status}");
 
     let writer = &kubernetes.recent()["writers"][0];

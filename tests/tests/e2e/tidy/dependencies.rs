@@ -96,7 +96,9 @@ fn dependency_findings(member: &CrateDependencies, sources: &[(String, String)])
 
 /// Returns each package that Cargo builds for `selection`, with its features.
 fn built_packages(selection: &[&str]) -> BTreeSet<String> {
-    let tree = cargo_tree(&[selection, &["--format={p} with {f}"]].concat());
+    // Without a target, Cargo's tree merges a build tool's dependencies with those of the product.
+    let flags = ["--target=host-tuple", "--format={p} with {f}"];
+    let tree = cargo_tree(&[selection, &flags].concat());
     tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
