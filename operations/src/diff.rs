@@ -47,7 +47,7 @@ const MAX_KEPT_BYTES: usize = 8 << 20;
 /// The same limit in the second and last pass, for the listed objects whose values did not fit.
 pub(crate) const MAX_REREAD_BYTES: usize = 256 << 20;
 /// Agents upload at least every minute, and warn after two.
-const MAX_ARCHIVE_DELAY: TimeDelta = TimeDelta::minutes(5);
+pub(crate) const MAX_ARCHIVE_DELAY: TimeDelta = TimeDelta::minutes(5);
 /// The maximum number of listed objects in a diff, and in a preview.
 const MAX_LISTED_OBJECTS: usize = 10_000;
 const MAX_PREVIEWED_OBJECTS: usize = 1_000;

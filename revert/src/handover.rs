@@ -14,7 +14,8 @@ use crate::view::entries;
 type FieldSet = BTreeSet<Vec<String>>;
 
 /// Returns `true` if a revert has left its own entry in the object.
-pub(crate) fn is_pending(object: &Value) -> bool {
+#[must_use]
+pub fn is_pending(object: &Value) -> bool {
     managed_fields(object).iter().any(|entry| manager_of(entry) == FIELD_MANAGER)
 }
 

@@ -43,12 +43,13 @@ mod writers;
 
 pub use api::{Api, Kubeconfig};
 pub use error::Error;
+pub use handover::is_pending as has_pending_handover;
 pub use history::{History, Version};
 pub use object_id::{HelmRecord, ObjectId};
 pub use owners::{UNKNOWN_MANAGER, main_manager};
 pub use rules::{Advice, Request};
 pub use run::{Revert, Step};
-pub use view::{COUNTER_ANNOTATIONS, has_same_view, is_terminating, outline};
+pub use view::{COUNTER_ANNOTATIONS, LAST_APPLIED, has_same_view, is_terminating, outline};
 pub use writers::{Attribution, Writers, attribute};
 
 /// The field manager that a revert writes as.

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 pub const COUNTER_ANNOTATIONS: [&str; 2] =
     ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation"];
 /// The annotation in which `kubectl apply` keeps a copy of the manifest.
-pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+pub const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// The top-level fields that a view omits, apart from the labels and annotations.
 const KEPT_FIELDS: [&str; 4] = ["apiVersion", "kind", "metadata", "status"];
 

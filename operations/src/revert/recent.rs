@@ -13,7 +13,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::report::{RecentChange, RecentChangesReport};
-use etcdr_schemas::{NoticeKind, Revision, SnapshotId, Subcommand};
+use etcdr_schemas::{NoticeKind, Revision, SnapshotId, Subcommand, message};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
@@ -23,7 +23,7 @@ use crate::archive::{
     ChangeQuery, Finder, ScannedChange, Stretch, SurveyedTimeline, find_stretches, scan_timelines,
     survey_period,
 };
-use crate::diff::{DiffRules, TIME_MARGIN, stale_archive_warning};
+use crate::diff::{DiffRules, MAX_ARCHIVE_DELAY, TIME_MARGIN, stale_archive_warning};
 use crate::lookup::keyspace::{KeysPosition, Keyspace};
 use crate::setup::settings::Settings;
 
@@ -276,6 +276,13 @@ impl RecentChangesQuery<'_> {
         }
 
         let mut notices = Vec::from_iter(stale_archive_warning(newest, self.now));
+        if !newest.is_archived && self.now - newest.until > MAX_ARCHIVE_DELAY {
+            notices.push(NoticeKind::DiffStale.with(message![
+                "the changes since the last snapshot are not archived. To include them, run ",
+                Subcommand::SnapshotSave,
+                " on an etcd host, and then this command again"
+            ]));
+        }
         notices.extend(
             findings.damaged.iter().map(|text| NoticeKind::DiffNotChecked.with(text.clone())),
         );

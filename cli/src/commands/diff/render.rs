@@ -122,6 +122,10 @@ pub(super) fn time_text(time: DateTime<Utc>, now: DateTime<Utc>) -> String {
 pub(in crate::commands) fn field_lines(fields: &[FieldDifference], more: u64) -> Vec<String> {
     let mut lines = Vec::new();
     for field in fields {
+        // kubectl's copy of the manifest only repeats the other fields.
+        if fields.len() > 1 && field.path.contains(etcdr_revert::LAST_APPLIED) {
+            continue;
+        }
         if field.lines.is_empty() {
             lines.push(format!("  {}: {}", field.path, short_difference(field)));
         } else {

@@ -10,8 +10,8 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::ArchivedChange;
 use etcdr_restore_engine::kubernetes::{ENCRYPTED_PREFIX, ObjectKey, Role};
 use etcdr_revert::{
-    ObjectId, UNKNOWN_MANAGER, Version, Writers, attribute, has_same_view, is_terminating,
-    main_manager,
+    ObjectId, UNKNOWN_MANAGER, Version, Writers, attribute, has_pending_handover, has_same_view,
+    is_terminating, main_manager,
 };
 use etcdr_schemas::report::{ChangeKind, ObjectDifference};
 use serde_json::Value;
@@ -325,7 +325,11 @@ impl Tracker {
         new: &Value,
     ) -> Option<Write> {
         if has_same_view(old, new) {
-            self.findings.busy.add(change.writer.as_deref(), change);
+            // The second write of a revert belongs to the change that is already listed.
+            let is_handover = has_pending_handover(old) && !has_pending_handover(new);
+            if !is_handover {
+                self.findings.busy.add(change.writer.as_deref(), change);
+            }
             return None;
         }
 

@@ -1,7 +1,7 @@
 //! `etcdr diff` without a recovery point, for plain keys and for periods without an archive.
 
 use etcdr_tests::backup::BackupFixture;
-use etcdr_tests::clock::wait_for_next_second;
+use etcdr_tests::clock::{shifted_clock_env, wait_for_next_second};
 use serde_json::Value;
 
 use crate::stream::{grant_lease, start_archiving, wait_for_archive};
@@ -40,4 +40,9 @@ fn edit_of_a_plain_key_is_listed_and_busy_keys_are_only_counted() {
 
     run_printed(&backup, edit, &["--yes", "--watch=0s"]);
     assert_eq!(cluster.ctl(&["get", "/a", "--print-value-only"]).trim(), "1");
+
+    // That edit is in no backup, so the list is not complete.
+    let (variable, library) = shifted_clock_env(backup.dir(), 600);
+    backup.set_env(&variable, &library);
+    backup.run(&["diff"]).assert_code(3).assert_stderr("etcdr snapshot save");
 }

@@ -62,7 +62,9 @@ fn apply_of_the_wrong_environment_is_taken_back_and_so_is_the_revert() {
         "{again:#}"
     );
 
-    let own = &kubernetes.recent()["changes"][0];
+    let recent = kubernetes.recent();
+    assert!(!recent["writers"].to_string().contains("configmaps"), "{recent:#}");
+    let own = &recent["changes"][0];
     assert_eq!(own["writer"], "etcdr", "{own:#}");
     kubernetes.follow(own["command"].as_str().unwrap(), 0);
     assert_eq!(kubernetes.dump(kinds), bad);
@@ -120,13 +122,11 @@ fn operator_acts_on_a_reverted_resource_and_keeps_its_status() {
 #[ignore = "long: starts an API server"]
 fn helm_upgrade_is_taken_back_by_helm() {
     let Some(mut kubernetes) = Kubernetes::start() else { return };
-    kubernetes.sh(
-        "mkdir -p blog/templates
+    kubernetes.sh("mkdir -p blog/templates
         echo '{apiVersion: v2, name: blog, version: 1.0.0}' >blog/Chart.yaml
         printf 'apiVersion: v1\\nkind: ConfigMap\\nmetadata: {name: blog}\\n' >blog/templates/a.yaml
         echo 'data: {{ toJson .Values }}' >>blog/templates/a.yaml
-        helm install blog ./blog --set color=red; helm upgrade blog ./blog --set color=blue",
-    );
+        helm install blog ./blog --set color=red; helm upgrade blog ./blog --set color=blue");
     let good = kubernetes.dump("cm");
     kubernetes.start_agent();
     kubernetes.sh("helm upgrade blog ./blog --set color=wrong");
