@@ -15,6 +15,8 @@ use comfy_table as _;
 use encoding_rs as _;
 use flate2 as _;
 use jsonschema as _;
+use k8s_openapi as _;
+use kube as _;
 use minisign as _;
 use object_store as _;
 use proptest as _;

@@ -250,7 +250,7 @@ fn old_period_costs_no_more_requests_than_the_last_one() {
     let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
     let mut points = Vec::new();
     for number in 0..20 {
-        cluster.put("/a", number.to_string());
+        put_object(&cluster, "configmaps", "a", "kubectl", json!({"data": {"n": number}}));
         wait_for_archive(&cluster, &agents);
         points.push(format!("@r{}", cluster.revision()));
     }
@@ -264,7 +264,7 @@ fn old_period_costs_no_more_requests_than_the_last_one() {
         let period = ["diff", &points[from], &points[from + 2]];
         let report =
             backup.run_json(&[&period[..], &["--repository", memory_bucket::URL]].concat());
-        assert_eq!(report["objects"][0]["key"], "/a", "{report:#}");
+        assert_eq!(report["objects"][0]["name"], "a", "{report:#}");
         bucket.take_log().len()
     };
     let (last, old) = (count_requests(17), count_requests(0));

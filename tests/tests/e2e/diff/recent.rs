@@ -4,6 +4,7 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::{shifted_clock_env, wait_for_next_second};
 use serde_json::Value;
 
+use crate::one_member_cluster;
 use crate::stream::{grant_lease, start_archiving, wait_for_archive};
 
 fn run_printed(backup: &BackupFixture, change: &Value, flags: &[&str]) -> Value {
@@ -40,8 +41,16 @@ fn edit_of_a_plain_key_is_listed_and_busy_keys_are_only_counted() {
 
     run_printed(&backup, edit, &["--yes", "--watch=0s"]);
     assert_eq!(cluster.ctl(&["get", "/a", "--print-value-only"]).trim(), "1");
+}
 
-    // That edit is in no backup, so the list is not complete.
+#[test]
+fn list_that_ends_at_an_old_snapshot_is_not_complete() {
+    let mut backup = BackupFixture::new();
+    let cluster = one_member_cluster(&mut backup);
+    cluster.put("/a", "1");
+    backup.save();
+    backup.run(&["diff"]).assert_ok();
+
     let (variable, library) = shifted_clock_env(backup.dir(), 600);
     backup.set_env(&variable, &library);
     backup.run(&["diff"]).assert_code(3).assert_stderr("etcdr snapshot save");
