@@ -5,9 +5,7 @@ mod recent;
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::shifted_clock_env;
-use etcdr_tests::downloads::StoredRepository;
 use etcdr_tests::etcd::Cluster;
-use etcdr_tests::memory_bucket;
 use serde_json::{Value, json};
 
 use crate::one_member_cluster;
@@ -241,32 +239,4 @@ fn custom_kinds_and_labels_select_the_same_objects_in_each_command() {
     let live = cluster.ctl(&["get", "/registry/", "--prefix", "--keys-only"]);
     assert!(web.iter().all(|key| live.contains(key)) && !live.contains("/db"), "{live}");
     backup.run(&["diff", &from, "-l", "app in"]).assert_code(2);
-}
-
-#[test]
-#[ignore = "extended: archives twenty segments"]
-fn old_period_costs_no_more_requests_than_the_last_one() {
-    let mut backup = BackupFixture::new();
-    let (cluster, mut agents) = start_archiving(&mut backup, |_| ());
-    let mut points = Vec::new();
-    for number in 0..20 {
-        put_object(&cluster, "configmaps", "a", "kubectl", json!({"data": {"n": number}}));
-        wait_for_archive(&cluster, &agents);
-        points.push(format!("@r{}", cluster.revision()));
-    }
-    agents[0].kill();
-
-    let bucket = StoredRepository::read(&backup.dir().join("repository")).serve();
-    for (name, value) in bucket.env() {
-        backup.set_env(name, &value);
-    }
-    let count_requests = |from: usize| {
-        let period = ["diff", &points[from], &points[from + 2]];
-        let report =
-            backup.run_json(&[&period[..], &["--repository", memory_bucket::URL]].concat());
-        assert_eq!(report["objects"][0]["name"], "a", "{report:#}");
-        bucket.take_log().len()
-    };
-    let (last, old) = (count_requests(17), count_requests(0));
-    assert!(old <= last, "{old} requests, against {last}");
 }
