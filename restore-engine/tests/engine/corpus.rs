@@ -14,7 +14,7 @@ use crate::support::{
 
 /// Asserts that a corpus file contains `bytes`. Rewrites the file first if `ETCDR_BLESS` is set.
 fn check_corpus_file(target: &str, name: &str, bytes: &[u8]) {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target);
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus").join(target);
     let path = dir.join(name);
     if std::env::var_os("ETCDR_BLESS").is_some() {
         std::fs::create_dir_all(&dir).unwrap();

@@ -1,25 +1,25 @@
 //! Bounded fuzzing of the engine's parsers. The `fuzz` crate runs the same targets under libFuzzer.
 
-#[path = "../../../fuzz/bodies/blocks.rs"]
+#[path = "../../../tests/fuzz/bodies/blocks.rs"]
 mod blocks;
-#[path = "../../../fuzz/bodies/bolt.rs"]
+#[path = "../../../tests/fuzz/bodies/bolt.rs"]
 mod bolt;
 #[macro_use]
-#[path = "../../../fuzz/bounded.rs"]
+#[path = "../../../tests/fuzz/bounded.rs"]
 mod bounded;
-#[path = "../../../fuzz/bodies/initial_cluster.rs"]
+#[path = "../../../tests/fuzz/bodies/initial_cluster.rs"]
 mod initial_cluster;
-#[path = "../../../fuzz/bodies/objects.rs"]
+#[path = "../../../tests/fuzz/bodies/objects.rs"]
 mod objects;
-#[path = "../../../fuzz/bodies/rows.rs"]
+#[path = "../../../tests/fuzz/bodies/rows.rs"]
 mod rows;
-#[path = "../../../fuzz/bodies/salvage.rs"]
+#[path = "../../../tests/fuzz/bodies/salvage.rs"]
 mod salvage;
-#[path = "../../../fuzz/bodies/scan.rs"]
+#[path = "../../../tests/fuzz/bodies/scan.rs"]
 mod scan;
-#[path = "../../../fuzz/bodies/snap.rs"]
+#[path = "../../../tests/fuzz/bodies/snap.rs"]
 mod snap;
-#[path = "../../../fuzz/bodies/wal.rs"]
+#[path = "../../../tests/fuzz/bodies/wal.rs"]
 mod wal;
 
 use bounded::nothing_to_fix;

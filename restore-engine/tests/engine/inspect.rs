@@ -372,7 +372,7 @@ fn create_data_dir() -> tempfile::TempDir {
     fs::create_dir_all(member.join("snap")).unwrap();
     fs::create_dir_all(member.join("wal")).unwrap();
     fs::write(member.join("snap/db"), read_golden("busy-3.5.30.db")).unwrap();
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus");
     let wal = member.join("wal/0000000000000000-0000000000000000.wal");
     fs::copy(corpus.join("wal/real-3.5.30"), wal).unwrap();
     let snap = member.join("snap/0000000000000002-000000000000000a.snap");

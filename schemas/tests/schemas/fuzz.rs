@@ -3,11 +3,11 @@
 //! The `fuzz` directory runs the same targets under libFuzzer.
 
 #[macro_use]
-#[path = "../../../fuzz/bounded.rs"]
+#[path = "../../../tests/fuzz/bounded.rs"]
 mod bounded;
-#[path = "../../../fuzz/bodies/contracts.rs"]
+#[path = "../../../tests/fuzz/bodies/contracts.rs"]
 mod contracts;
-#[path = "../../../fuzz/bodies/replies.rs"]
+#[path = "../../../tests/fuzz/bodies/replies.rs"]
 mod replies;
 
 use std::path::Path;
@@ -37,7 +37,7 @@ fn response_corpus_is_up_to_date() {
         ..Default::default()
     };
 
-    let corpus_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/replies");
+    let corpus_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/fuzz/corpus/replies");
     for (name, bytes) in [("members", members.encode_to_vec()), ("leases", leases.encode_to_vec())]
     {
         if std::env::var_os("ETCDR_BLESS").is_some() {

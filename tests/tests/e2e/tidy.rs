@@ -222,12 +222,12 @@ fn read_files(dir: &str, suffix: &str) -> Vec<(String, String)> {
 
 const LIBRARY_SOURCE_DIRS: [&str; 9] = [
     "sha256/src",
-    "file-watch/src",
+    "crates/file-watch/src",
     "schemas/src",
     "restore-engine/src",
-    "repository/src",
-    "node/src",
-    "revert/src",
+    "crates/repository/src",
+    "crates/node/src",
+    "crates/revert/src",
     "operations/src",
     "agent/src",
 ];
@@ -241,7 +241,7 @@ fn all_sources() -> Vec<(String, String)> {
     let mut sources = library_sources();
     sources.extend(read_files("cli/src", ".rs"));
     sources.extend(read_files("tests/src", ".rs"));
-    sources.extend(read_files("test-runner/src", ".rs"));
+    sources.extend(read_files("tests/runner/src", ".rs"));
     // These files are generated from the .proto files.
     let generated = ["schemas/src/pb/", "agent/src/admin/api/"];
     sources.retain(|(path, _)| !generated.iter().any(|dir| path.starts_with(dir)));
@@ -336,7 +336,7 @@ fn local_write_findings(path: &str, text: &str) -> Vec<String> {
 fn object_key_findings(path: &str, text: &str) -> Vec<String> {
     const KEY_FRAGMENTS: [&str; 5] =
         ["manifests/", "images/", "pieces/", ".minisig\"", "\"etcdr.json\""];
-    if path == "repository/src/layout.rs" || path.starts_with("repository/src/layout/") {
+    if path == "crates/repository/src/layout.rs" || path.starts_with("crates/repository/src/layout/") {
         return Vec::new();
     }
 
@@ -493,10 +493,10 @@ fn methods_of_a_type_have_no_call_cycles_across_files() {
 #[test]
 fn only_durable_writes_files_and_only_layout_builds_keys() {
     assert_no_findings(apply_rule(read_files("restore-engine/src", ".rs"), local_write_findings));
-    assert_no_findings(apply_rule(read_files("repository/src", ".rs"), object_key_findings));
+    assert_no_findings(apply_rule(read_files("crates/repository/src", ".rs"), object_key_findings));
     assert_eq!(local_write_findings("restore-engine/src/x.rs", "fs::rename(a, b)?;").len(), 1);
     assert_eq!(
-        object_key_findings("repository/src/x.rs", "format!(\"{cluster}/manifests/{id}\")").len(),
+        object_key_findings("crates/repository/src/x.rs", "format!(\"{cluster}/manifests/{id}\")").len(),
         1
     );
 }

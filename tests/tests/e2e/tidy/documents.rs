@@ -197,7 +197,7 @@ fn tests_named_in_threat_model_exist() {
 fn threat_model_covers_every_etcd_request() {
     let read = |path: &str| std::fs::read_to_string(workspace_root().join(path)).expect(path);
     let model = read("docs/threat-model.md");
-    let calls = read("node/src/call.rs");
+    let calls = read("crates/node/src/call.rs");
 
     let paths = calls.split('"').filter(|text| text.starts_with("/etcdserverpb."));
     let methods: Vec<_> = paths.filter_map(|path| path.rsplit('/').next()).collect();

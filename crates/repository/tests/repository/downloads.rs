@@ -297,7 +297,7 @@ async fn corrupt_chunk_is_not_cached() {
 
 #[tokio::test]
 async fn cache_limits_each_segment_to_one_download() {
-    let vector = include_bytes!("../../../fuzz/corpus/segment/vector");
+    let vector = include_bytes!("../../../../tests/fuzz/corpus/segment/vector");
     let head: SegmentHeader =
         serde_json::from_slice(vector.split(|byte| *byte == b'\n').nth(1).unwrap()).unwrap();
     let head = SegmentHeader { repository_id: None, ..head };

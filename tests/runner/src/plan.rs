@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     fn gate_rows_and_their_files_exist() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let text = std::fs::read_to_string(root.join(table::PATH)).unwrap();
         let rows = Table::parse(&text).unwrap().rows;
         for (id, files) in GATE_ROWS {

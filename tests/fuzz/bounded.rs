@@ -12,7 +12,7 @@
     reason = "this module is only used in tests"
 )]
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -175,7 +175,9 @@ fn peak_memory_kib() -> u64 {
 
 /// Reads the files of a target's corpus, sorted by name.
 pub(crate) fn corpus(name: &str) -> Vec<Vec<u8>> {
-    let dir = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../fuzz/corpus")).join(name);
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut dirs = package.ancestors().map(|dir| dir.join("tests/fuzz/corpus"));
+    let dir = dirs.find(|dir| dir.is_dir()).expect("the corpus").join(name);
     let entries = dir.read_dir().into_iter().flatten().flatten();
     let mut paths: Vec<_> = entries.map(|entry| entry.path()).collect();
     paths.sort();

@@ -1,8 +1,8 @@
 //! Bounded fuzzing of the endpoint parser. The `fuzz` directory runs the same code under libFuzzer.
 
-#[path = "../../../fuzz/bounded.rs"]
+#[path = "../../../../tests/fuzz/bounded.rs"]
 mod bounded;
-#[path = "../../../fuzz/bodies/endpoint.rs"]
+#[path = "../../../../tests/fuzz/bodies/endpoint.rs"]
 mod endpoint;
 
 use bounded::{Target, nothing_to_fix};

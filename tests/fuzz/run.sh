@@ -10,7 +10,7 @@ case $target in
     *) features= ;;
 esac
 host=$(rustc -vV | sed -n 's/^host: //p')
-export CARGO_TARGET_DIR="$here/../target/fuzz"
+export CARGO_TARGET_DIR="$here/../../target/fuzz"
 RUSTFLAGS="--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
 -Cllvm-args=-sanitizer-coverage-trace-compares -Clink-dead-code" \
@@ -19,7 +19,7 @@ RUSTFLAGS="--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-
 found="$CARGO_TARGET_DIR/found/$target"
 mkdir -p "$found"
 seeds="$here/corpus/$target"
-case $target in bolt | scan) seeds="$seeds $here/../restore-engine/tests/data" ;; esac
+case $target in bolt | scan) seeds="$seeds $here/../../restore-engine/tests/data" ;; esac
 # shellcheck disable=SC2086 # paths of ours
 exec "$CARGO_TARGET_DIR/$host/release/$target" "$found" $seeds \
     -max_total_time="$seconds" -max_len=65536 -timeout=20 -rss_limit_mb=1024 \

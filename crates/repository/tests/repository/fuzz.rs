@@ -1,18 +1,18 @@
 //! Bounded fuzzing of the repository's parsers. The `fuzz` crate runs the same targets under
 //! libFuzzer.
 
-#[path = "../../../fuzz/bodies/archive.rs"]
+#[path = "../../../../tests/fuzz/bodies/archive.rs"]
 mod archive;
 #[macro_use]
-#[path = "../../../fuzz/bounded.rs"]
+#[path = "../../../../tests/fuzz/bounded.rs"]
 mod bounded;
-#[path = "../../../fuzz/empty_repository.rs"]
+#[path = "../../../../tests/fuzz/empty_repository.rs"]
 mod empty_repository;
-#[path = "../../../fuzz/bodies/image.rs"]
+#[path = "../../../../tests/fuzz/bodies/image.rs"]
 mod image;
-#[path = "../../../fuzz/bodies/names.rs"]
+#[path = "../../../../tests/fuzz/bodies/names.rs"]
 mod names;
-#[path = "../../../fuzz/bodies/segment.rs"]
+#[path = "../../../../tests/fuzz/bodies/segment.rs"]
 mod segment;
 
 use std::path::Path;
@@ -56,7 +56,7 @@ fn every_image_in_the_corpus_is_readable() {
     assert!(!identities.is_empty());
 
     if std::env::var_os("ETCDR_BLESS").is_some() {
-        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus/image");
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/fuzz/corpus/image");
         std::fs::create_dir_all(&dir).unwrap();
         let recipient = Recipients::parse(&[image::RECIPIENT]).unwrap();
         for (name, data, recipients) in [
