@@ -81,7 +81,6 @@ lint:
 	scripts/lint-tools
 	scripts/lint-scripts
 	scripts/lint-go
-	scripts/check-arm64
 	scripts/check-advisories
 
 audit:

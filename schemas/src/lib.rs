@@ -88,6 +88,7 @@ pub mod stream;
 
 pub mod backoff;
 pub mod diagnose;
+pub mod digest;
 pub mod escape;
 pub mod io;
 pub mod key_text;
@@ -100,8 +101,7 @@ pub mod pb;
 pub use diagnose::{Diagnose, Diagnosis, ExitCode};
 pub use escape::escape;
 pub use etcdr_file_watch as file_watch;
-pub use etcdr_sha256 as digest;
-pub use etcdr_sha256::{RunningSha256, Sha256Digest, Sha256State};
+pub use digest::{RunningSha256, Sha256Digest, Sha256State};
 pub use hold::Hold;
 pub use ids::{AuditId, ClusterId, ClusterName, DrillId, MemberId, RaftIndex, SnapshotId, Term};
 pub use io::{NoProgress, Progress, ReadAt};

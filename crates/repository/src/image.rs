@@ -32,8 +32,8 @@ use crate::store::upload::{self, UploadPartReceiver, UploadPartWriter};
 
 pub(crate) mod age_file;
 mod chunk_cache;
+mod chunk_digests;
 pub(crate) mod chunks;
-mod groups;
 pub(crate) mod index;
 pub(crate) mod opened;
 pub(crate) mod pool;

@@ -91,7 +91,6 @@
 pub mod ballot;
 mod hashing;
 mod known_digests;
-mod lanes;
 pub mod layout;
 mod store;
 

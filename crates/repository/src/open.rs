@@ -174,7 +174,6 @@ impl Repository {
     ) -> StoredSnapshotObject {
         StoredSnapshotObject::new(object, &image.key, checksums)
             .with_download_cache(self.object_cache(&image.key, image.stored_size))
-            .with_grouped_reads(self.reads_groups)
     }
 
     /// Loads the chunk checksums that the manifest references. The list is parsed only after its

@@ -81,8 +81,6 @@ pub struct Repository {
     pub(crate) download_window: DownloadWindow,
     pace: Pace,
     job_limit: JobLimit,
-    /// Whether a sequential read of snapshot data verifies several chunks together.
-    pub(crate) reads_groups: bool,
     /// Whether the storage backend permits deletes. Set by the first successful probe.
     pub(crate) delete_permission: Arc<OnceCell<bool>>,
     /// The key of the snapshot data whose reads simulate corruption, for drills.
@@ -193,7 +191,6 @@ impl Repository {
             download_window: DownloadWindow::default(),
             pace: Pace::Background,
             job_limit: JobLimit::new(MAX_SHARED_JOBS),
-            reads_groups: false,
             delete_permission: Arc::default(),
             simulated_damage_key: None,
         }
@@ -252,13 +249,11 @@ impl Repository {
     /// the same way, with up to 40 MiB, and [`Repository::overlap`] runs more jobs at once.
     ///
     /// Without this setting, a transfer uses at most four requests, which leaves room for etcd's
-    /// own traffic. A local repository keeps to that limit. On a CPU without SHA instructions, it
-    /// uses up to 68 MiB to verify chunks side by side.
+    /// own traffic. A local repository keeps to that limit.
     #[must_use]
     pub fn with_fast_downloads(mut self) -> Self {
         if self.location.is_local() {
             self.pace = Pace::FastDirectory;
-            self.reads_groups = Sha256State::has_fast_sections();
         } else {
             self.pace = Pace::FastBucket;
             self.download_window = DownloadWindow::adaptive(self.retry_policy.request_timeout());

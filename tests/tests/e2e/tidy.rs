@@ -26,9 +26,8 @@ const FEATURES_CRATE: &str = "etcdr-test-features";
 const EDGES: [(&str, &[&str]); 12] = [
     (FEATURES_CRATE, &[]),
     ("etcdr-test-runner", &[]),
-    ("etcdr-sha256", &[]),
     ("etcdr-file-watch", &[]),
-    ("etcdr-schemas", &["etcdr-sha256", "etcdr-file-watch"]),
+    ("etcdr-schemas", &["etcdr-file-watch"]),
     ("etcdr-restore-engine", &["etcdr-schemas"]),
     ("etcdr-repository", &["etcdr-schemas"]),
     ("etcdr-node", &["etcdr-schemas"]),
@@ -221,7 +220,6 @@ fn read_files(dir: &str, suffix: &str) -> Vec<(String, String)> {
 }
 
 const LIBRARY_SOURCE_DIRS: [&str; 9] = [
-    "sha256/src",
     "crates/file-watch/src",
     "schemas/src",
     "restore-engine/src",

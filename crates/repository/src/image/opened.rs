@@ -17,8 +17,7 @@ use super::age_file::{
     copy_leading_bytes, encrypted_range,
 };
 use super::chunk_cache::{CachedChunk, ChunkCache, ChunkCell, MIN_CACHED_CHUNKS};
-use super::chunks::{ChunkChecksumList, ChunkLayout, DATA_CHUNK_BYTES};
-use super::groups::stream_in_groups;
+use super::chunks::{ChunkChecksumList, ChunkLayout};
 use crate::bridge;
 use crate::download_cache::ObjectCache;
 use crate::error::{Error, Result};
@@ -403,8 +402,6 @@ pub(crate) struct StoredSnapshotObject {
     chunk_fetcher: Option<ChunkFetcher>,
     chunk_cache: Arc<Mutex<ChunkCache>>,
     prefetch_enabled: Arc<AtomicBool>,
-    /// Whether a sequential read verifies several chunks together, and bypasses the caches.
-    reads_groups: bool,
 }
 
 impl StoredSnapshotObject {
@@ -432,7 +429,6 @@ impl StoredSnapshotObject {
             chunk_fetcher,
             chunk_cache: Arc::new(Mutex::new(ChunkCache::new(max_chunks))),
             prefetch_enabled: Arc::new(true.into()),
-            reads_groups: false,
         }
     }
 
@@ -442,10 +438,6 @@ impl StoredSnapshotObject {
             fetcher.download_cache = download_cache;
         }
         self
-    }
-
-    pub(crate) fn with_grouped_reads(self, reads_groups: bool) -> Self {
-        Self { reads_groups, ..self }
     }
 
     pub(crate) fn set_prefetch(&self, enabled: bool) {
@@ -516,11 +508,6 @@ impl StoredSnapshotObject {
             return self.range_reader.stream(handle).boxed();
         };
         let layout = fetcher.layout();
-        // A group of larger chunks would take too much memory.
-        if self.reads_groups && layout.chunk_bytes() <= DATA_CHUNK_BYTES.into() {
-            return stream_in_groups(fetcher.range_reader, fetcher.key, fetcher.checksums, handle);
-        }
-
         let this = self.clone();
         let handle = handle.clone();
         let start =

@@ -188,7 +188,7 @@ fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_le_bytes(field.try_into().ok()?))
 }
 
-// Intermediate SHA-256 states, which let a reader hash the sections of a frame in parallel.
+// Intermediate SHA-256 states, which let a reader hash frames in parallel.
 //
 // SHA-256 is sequential, and on a CPU without SHA instructions, it can take two thirds of the time
 // of a restore. The writer therefore stores the state that it had reached at the start of each
@@ -199,7 +199,7 @@ fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
 // them. The layout is `50 2A 4D 18`, the length 256 as a little-endian u32, and eight 32-byte
 // states.
 
-const HASH_SECTIONS_PER_FRAME: usize = Sha256State::SECTIONS;
+const HASH_SECTIONS_PER_FRAME: usize = 8;
 
 /// The uncompressed size of one section of a frame.
 pub(crate) const HASH_SECTION_BYTES: usize = FRAME_SIZE as usize / HASH_SECTIONS_PER_FRAME;
@@ -241,15 +241,18 @@ impl SectionHashStates {
         Some(Self(from_fn(|index| Sha256State::from_bytes(&states[index]))))
     }
 
-    /// Hashes the sections of `frame` in parallel. Returns `None` if the frame is not full, or if a
+    /// Hashes the sections of `frame`. Returns `None` if the frame is not full, or if a
     /// section's end state differs from the stored start state of the next section.
     pub(crate) fn hash_frame(&self, frame: &[u8]) -> Option<FrameHashStates> {
         if frame.len() != HASH_SECTIONS_PER_FRAME * HASH_SECTION_BYTES {
             return None;
         }
 
-        let sections = from_fn(|index| &frame[index * HASH_SECTION_BYTES..][..HASH_SECTION_BYTES]);
-        let end_states = Sha256State::advance_sections(self.0, sections);
+        let mut end_states = self.0;
+        let pairs = frame.as_chunks::<{ 2 * HASH_SECTION_BYTES }>().0;
+        for (states, pair) in end_states.as_chunks_mut().0.iter_mut().zip(pairs) {
+            *states = Sha256State::advance_pair(*states, pair.split_at(HASH_SECTION_BYTES).into());
+        }
         let [before, ref stored @ ..] = self.0;
         let [ref computed @ .., after] = end_states;
         (stored == computed).then_some(FrameHashStates { before, after })

@@ -1,21 +1,18 @@
 //! SHA-256 that can resume from a saved state. This is the only kind of digest that etcdr stores.
 //!
-//! The compression function comes from the `sha2` crate, except on x86-64 CPUs without SHA
-//! instructions, which use the `avx2` module. This crate exposes the state between blocks as
-//! [`Sha256State`]. Given the state at each section boundary, the sections of a stream can be
-//! hashed in parallel and still produce the digest of the whole stream.
+//! The compression function comes from the `sha2` crate. This module exposes the state between
+//! blocks as [`Sha256State`]. Given the state at each section boundary, the sections of a stream
+//! can be hashed in parallel and still produce the digest of the whole stream.
 //!
 //! ```
-//! use etcdr_sha256::Sha256Digest;
+//! use etcdr_schemas::Sha256Digest;
 //!
 //! assert!(Sha256Digest::of(b"abc").to_string().starts_with("ba7816bf"));
 //! ```
 
-#[cfg(target_arch = "x86_64")]
-mod avx2;
-
 use std::array::from_fn;
 use std::fmt;
+use std::slice::from_ref;
 use std::str::FromStr;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
@@ -29,13 +26,6 @@ type Block = [u8; BLOCK_BYTES];
 
 /// The eight 32-bit words of the SHA-256 state.
 type StateWords = [u32; 8];
-
-/// The number of streams, or blocks of one stream, that are processed in parallel.
-const SIMD_LANES: usize = 8;
-
-/// The number of blocks to hash from one stream before switching to another. Interleaving is only
-/// known to help on x86-64.
-const BLOCKS_PER_STREAM_SWITCH: usize = if cfg!(target_arch = "x86_64") { 1 } else { usize::MAX };
 
 /// A SHA-256 digest, printed and parsed as 64 lowercase hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -222,9 +212,6 @@ impl Sha256State {
     /// The length of a serialized state in bytes.
     pub const LEN: usize = 32;
 
-    /// The number of sections that [`Self::advance_sections`] hashes in parallel.
-    pub const SECTIONS: usize = SIMD_LANES;
-
     /// The state before the first block (FIPS 180-4, 5.3.3).
     const INITIAL: Self = Self([
         0x6a09_e667,
@@ -251,62 +238,27 @@ impl Sha256State {
 
     /// Returns the state after hashing `blocks`.
     fn hash_blocks(mut self, blocks: &[Block]) -> Self {
-        #[cfg(target_arch = "x86_64")]
-        if let (block_groups @ [_, ..], rest) = blocks.as_chunks()
-            && let Some(advanced) = avx2::hash_single_stream(self.0, block_groups)
-        {
-            self.0 = advanced;
-            compress256(&mut self.0, rest);
-            return self;
-        }
         compress256(&mut self.0, blocks);
         self
     }
 
-    /// Returns `true` if [`Self::advance_sections`] is several times as fast on this CPU as hashing
-    /// the sections in turn.
+    /// Hashes two sections of the same length, each from its state in `before`, and returns the
+    /// resulting states. A trailing partial block is ignored.
+    ///
+    /// Each round depends on the previous one, so interleaved blocks let the CPU overlap the two
+    /// sections. This is about 25% faster on a Zen 3.
     #[must_use]
-    pub fn has_fast_sections() -> bool {
-        #[cfg(target_arch = "x86_64")]
-        return avx2::detect_avx2().is_some();
-        #[cfg(not(target_arch = "x86_64"))]
-        false
-    }
-
-    /// Hashes sections of a stream in parallel, each from its state in `before`, and returns the
-    /// resulting states. The sections must have the same length. A trailing partial block is
-    /// ignored.
-    #[must_use]
-    pub fn advance_sections(
-        before: [Self; SIMD_LANES],
-        sections: [&[u8]; SIMD_LANES],
-    ) -> [Self; SIMD_LANES] {
-        let blocks = sections.map(|section| section.as_chunks().0);
-        #[cfg(target_arch = "x86_64")]
-        if let Some(advanced) = avx2::hash_parallel_streams(before.map(|state| state.0), blocks) {
-            return advanced.map(Self);
-        }
-
-        let mut states = before;
-        for (states, blocks) in states.as_chunks_mut().0.iter_mut().zip(blocks.as_chunks().0) {
-            Self::hash_two_streams(states, *blocks);
-        }
-        states
-    }
-
-    /// Hashes two streams with their blocks interleaved. Each round depends on the previous one, so
-    /// interleaving lets the CPU overlap the two streams. This is about 25% faster on a Zen 3.
-    fn hash_two_streams(
-        [first, second]: &mut [Self; 2],
-        [first_blocks, second_blocks]: [&[Block]; 2],
-    ) {
-        for (first_chunk, second_chunk) in first_blocks
-            .chunks(BLOCKS_PER_STREAM_SWITCH)
-            .zip(second_blocks.chunks(BLOCKS_PER_STREAM_SWITCH))
+    pub fn advance_pair(before: [Self; 2], sections: [&[u8]; 2]) -> [Self; 2] {
+        let [mut first, mut second] = before;
+        let [mut first_blocks, mut second_blocks] = sections.map(|section| section.as_chunks().0);
+        while let ([first_block, first_rest @ ..], [second_block, second_rest @ ..]) =
+            (first_blocks, second_blocks)
         {
-            compress256(&mut first.0, first_chunk);
-            compress256(&mut second.0, second_chunk);
+            compress256(&mut first.0, from_ref(first_block));
+            compress256(&mut second.0, from_ref(second_block));
+            (first_blocks, second_blocks) = (first_rest, second_rest);
         }
+        [first, second]
     }
 }
 
@@ -344,33 +296,24 @@ mod tests {
     }
 
     #[test]
-    fn parallel_sections_match_sequential_hashing() {
-        let bytes: Vec<u8> =
-            (0..SIMD_LANES * 64 * 21).map(|index| (index * index).to_le_bytes()[0]).collect();
-        for blocks in [0, 1, 7, 8, 9, 21] {
-            let sections: [&[u8]; SIMD_LANES] =
-                from_fn(|index| &bytes[index * 64 * 21..][..blocks * 64]);
-            let mut before = [Sha256State::INITIAL; SIMD_LANES];
-            let mut state = Sha256State::INITIAL;
-            for (before, section) in before.iter_mut().zip(sections) {
-                *before = state;
-                // Compute the expected states with `sha2`, one block at a time.
-                section.as_chunks().0.iter().for_each(|block| compress256(&mut state.0, &[*block]));
-            }
+    fn stored_states_resume_to_the_digest_of_the_whole_stream() {
+        use sha2::Digest as _;
+        let bytes: Vec<u8> = (0..5000u32).map(|index| (index * index).to_le_bytes()[0]).collect();
+        for blocks in [0, 1, 7, 21] {
+            let (hashed, rest) = bytes.split_at(2 * blocks * BLOCK_BYTES);
+            let (first, second) = hashed.split_at(blocks * BLOCK_BYTES);
+            let mut writer = RunningSha256::new();
+            writer.update(first);
+            let middle = Sha256State::from_bytes(&writer.state().unwrap().to_bytes());
 
-            let after = Sha256State::advance_sections(before, sections);
-            assert_eq!(after[..SIMD_LANES - 1], before[1..], "{blocks}");
-            assert_eq!(after[SIMD_LANES - 1], state);
+            let [after_first, end] =
+                Sha256State::advance_pair([Sha256State::INITIAL, middle], [first, second]);
+            assert_eq!(after_first, middle, "{blocks}");
 
-            let mut pair = [before[2], before[5]];
-            Sha256State::hash_two_streams(
-                &mut pair,
-                [2, 5].map(|index| sections[index].as_chunks().0),
-            );
-            assert_eq!(pair, [before[3], before[6]], "{blocks}");
-
-            assert_eq!(before[3].hash_blocks(sections[3].as_chunks().0), before[4]);
-            assert_eq!(Sha256State::from_bytes(&state.to_bytes()), state);
+            let mut reader = RunningSha256::new();
+            reader.skip(hashed.len() as u64, end);
+            reader.update(rest);
+            assert_eq!(reader.finish().as_bytes()[..], sha2::Sha256::digest(&bytes)[..]);
         }
     }
 }
