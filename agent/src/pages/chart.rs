@@ -6,11 +6,9 @@
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::report::{StatusReport, TimelineEntry, TimelineOutcome};
+use maud::{Html, html};
 
-use super::html::{
-    CROSS_MARKER, ChartTimeRange, DIAMOND_MARKER, DOT_MARKER, Html, round_coordinate,
-    write_area_line,
-};
+use super::html::{ChartTimeRange, Marker, area_line, round_coordinate};
 use crate::format;
 
 /// The shortest period that the chart covers.
@@ -78,8 +76,8 @@ fn age_segments(report: &StatusReport, scale: &ChartScale) -> Vec<AgeLineSegment
         .collect()
 }
 
-/// Writes the chart as inline SVG, followed by its legend.
-pub(super) fn write_snapshot_age_chart(html: &mut Html, report: &StatusReport) {
+/// Renders the chart as inline SVG, followed by its legend.
+pub(super) fn snapshot_age_chart(report: &StatusReport) -> Html {
     let mut scale = ChartScale::from_report(report);
     let segments = age_segments(report, &scale);
     let target = report.newest.target_age_seconds as f64;
@@ -87,32 +85,32 @@ pub(super) fn write_snapshot_age_chart(html: &mut Html, report: &StatusReport) {
         |segment: &AgeLineSegment| (segment.to - segment.snapshot_at).num_seconds().max(0) as f64;
     scale.max_age_seconds = segments.iter().map(age).fold(target, f64::max) * 1.15 + 1.0;
 
-    html.push_markup("<svg role=\"img\" width=\"100%\" height=\"176\" aria-label=\"");
-    html.push_text(screen_reader_summary(report, &scale)).push_markup("\">");
-    html.push_markup("<line class=\"grid\" x1=\"0\" x2=\"100%\" y1=\"140\" y2=\"140\"/>");
-    scale.window.write_time_labels(html, 168);
-    write_age_line(html, &segments, &scale);
-
+    let summary = screen_reader_summary(report, &scale);
     let target_y = PLOT_HEIGHT * (1.0 - scale.y_fraction(target)) + PLOT_TOP;
-    html.push_text_between(
-        "<line class=\"target\" x1=\"0\" x2=\"100%\" y1=\"",
-        round_coordinate(target_y),
-        "\" y2=\"",
-    );
-    html.push_text_between("", round_coordinate(target_y), "\"/>");
-    html.push_text_between(
-        "<text class=\"labt\" x=\"0\" y=\"",
-        round_coordinate(target_y - 5.0),
-        "\">",
-    );
-    html.push_text_between("target ", format::span(report.newest.target_age_seconds), "</text>");
-
+    let (line_y, label_y) = (round_coordinate(target_y), round_coordinate(target_y - 5.0));
     let shown = report.timeline.iter().rev().filter(|entry| entry.at >= scale.window.from);
-    for entry in shown {
-        write_snapshot_marker(html, entry, &scale);
+    html! {
+        svg role="img" width="100%" height="176" aria-label=(summary) {
+            line.grid x1="0" x2="100%" y1="140" y2="140" {}
+            (scale.window.time_labels(168))
+            (age_line(&segments, &scale))
+            line.target x1="0" x2="100%" y1=(line_y) y2=(line_y) {}
+            text.labt x="0" y=(label_y) {
+                "target " (format::span(report.newest.target_age_seconds))
+            }
+            @for entry in shown { (snapshot_marker(entry, &scale)) }
+        }
+        p.key aria-hidden="true" {
+            (Marker::Success.legend("snapshot"))
+            (Marker::Deleted.legend("deleted"))
+            (Marker::Warning.legend("suspect"))
+            (Marker::Failure.legend("failed"))
+            span {
+                svg width="18" height="12" { path.saw d="M1 10 16 2V10" {} }
+                "age of the newest restorable snapshot"
+            }
+        }
     }
-    html.push_markup("</svg>");
-    write_legend(html);
 }
 
 /// The distance from the top of the SVG to the plot area, in pixels.
@@ -120,8 +118,8 @@ const PLOT_TOP: f64 = 14.0;
 /// The height of the plot area, in pixels.
 const PLOT_HEIGHT: f64 = 126.0;
 
-/// Writes the sawtooth line that shows the age of the newest restorable snapshot.
-fn write_age_line(html: &mut Html, segments: &[AgeLineSegment], scale: &ChartScale) {
+/// Renders the sawtooth line that shows the age of the newest restorable snapshot.
+fn age_line(segments: &[AgeLineSegment], scale: &ChartScale) -> Html {
     let mut points = Vec::new();
     for segment in segments {
         for time in [segment.from, segment.to] {
@@ -132,35 +130,25 @@ fn write_age_line(html: &mut Html, segments: &[AgeLineSegment], scale: &ChartSca
             ));
         }
     }
-
-    html.push_markup(
-        "<svg x=\"0\" y=\"14\" width=\"100%\" height=\"126\" viewBox=\"0 0 1000 1000\" \
-         preserveAspectRatio=\"none\">",
-    );
-    write_area_line(html, &points);
-    html.push_markup("</svg>");
+    area_line(PLOT_TOP, PLOT_HEIGHT, &points)
 }
 
-fn write_snapshot_marker(html: &mut Html, entry: &TimelineEntry, scale: &ChartScale) {
+fn snapshot_marker(entry: &TimelineEntry, scale: &ChartScale) -> Html {
     let x = round_coordinate(scale.window.x_fraction(entry.at) * 100.0);
-    html.push_text_between("<svg x=\"", x, "%\" y=\"140\" width=\"1\" height=\"1\">");
-    html.push_markup(marker_shape(entry)).push_markup("<title>");
-    html.push_text(format::moment(entry.at)).push_markup(" ").push_text(outcome_label(entry));
-    if let Some(error) = &entry.error {
-        html.push_markup(": ").push_text(error);
-    }
-    html.push_markup("</title></svg>");
-}
-
-/// The chart marker for a deleted snapshot.
-const HOLLOW_DOT_MARKER: &str = "<circle class=\"gone\" r=\"3.5\"/>";
-
-const fn marker_shape(entry: &TimelineEntry) -> &'static str {
-    match entry.outcome {
-        _ if entry.deleted => HOLLOW_DOT_MARKER,
-        TimelineOutcome::Snapshot => DOT_MARKER,
-        TimelineOutcome::Suspect => DIAMOND_MARKER,
-        TimelineOutcome::Failed => CROSS_MARKER,
+    let marker = match entry.outcome {
+        _ if entry.deleted => Marker::Deleted,
+        TimelineOutcome::Snapshot => Marker::Success,
+        TimelineOutcome::Suspect => Marker::Warning,
+        TimelineOutcome::Failed => Marker::Failure,
+    };
+    html! {
+        svg x={ (x) "%" } y="140" width="1" height="1" {
+            (marker.shape())
+            title {
+                (format::moment(entry.at)) " " (outcome_label(entry))
+                @if let Some(error) = &entry.error { ": " (error) }
+            }
+        }
     }
 }
 
@@ -174,24 +162,6 @@ pub(super) const fn outcome_label(entry: &TimelineEntry) -> &'static str {
         TimelineOutcome::Snapshot => "snapshot",
         TimelineOutcome::Suspect => "suspect",
     }
-}
-
-fn write_legend(html: &mut Html) {
-    html.push_markup("<p class=\"key\" aria-hidden=\"true\">");
-    let markers = [
-        (DOT_MARKER, "snapshot"),
-        (HOLLOW_DOT_MARKER, "deleted"),
-        (DIAMOND_MARKER, "suspect"),
-        (CROSS_MARKER, "failed"),
-    ];
-    for (marker, label) in markers {
-        html.push_markup("<span><svg width=\"12\" height=\"12\" viewBox=\"-6 -6 12 12\">");
-        html.push_markup(marker).push_text_between("</svg>", label, "</span>");
-    }
-    html.push_markup(
-        "<span><svg width=\"18\" height=\"12\"><path class=\"saw\" d=\"M1 10 16 \
-         2V10\"/></svg>age of the newest restorable snapshot</span></p>",
-    );
 }
 
 /// Returns a text summary of the chart for screen readers.

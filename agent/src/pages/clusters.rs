@@ -12,8 +12,9 @@ use etcdr_schemas::report::{
     ClusterStatus, ClustersReport, Named as _, ProblemKind, Upkeep, UpkeepTask,
 };
 use etcdr_schemas::units::format_bytes;
+use maud::{Html, html};
 
-use super::html::{Html, write_message, write_notes};
+use super::html::{PageKind, document, message_text, notes, table};
 use crate::format::{clusters_summary, moment, problem, relative, span, upkeep_run};
 use crate::metrics;
 
@@ -51,62 +52,46 @@ fn report_route(
     })
 }
 
+const COLUMNS: [(&str, &str); 9] = [
+    ("Cluster", ""),
+    ("Newest snapshot", "wide"),
+    ("Potential data loss", ""),
+    ("Drill passed", ""),
+    ("Last prune", "wide"),
+    ("Last audit", "wide"),
+    ("Last drill", "wide"),
+    ("Snapshots", "num wide"),
+    ("Size", "num wide"),
+];
+
 fn render_clusters_page(report: &ClustersReport) -> String {
-    let mut html = Html::default();
     let summary = clusters_summary(report);
-
-    html.push_markup("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
-    html.push_markup("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
-    html.push_text_between(
-        "<meta http-equiv=\"refresh\" content=\"60\"><title>",
-        &summary,
-        " · etcdr</title>",
-    );
-    html.push_markup("<style>")
-        .push_markup(include_str!("style.css"))
-        .push_markup("</style></head><body><main>");
-    html.push_text_between(
-        "<header><h1>etcdr · all clusters</h1><span>",
-        moment(report.at),
-        "</span></header>",
-    );
-
-    write_headline(&mut html, report, &summary);
-    html.push_markup(
-        "<section><h2>Clusters by severity</h2><div class=\"scroll\"><table><thead><tr><th \
-         scope=\"col\">Cluster</th><th scope=\"col\" class=\"wide\">Newest snapshot</th><th \
-         scope=\"col\">Potential data loss</th><th scope=\"col\">Drill passed</th><th \
-         scope=\"col\" class=\"wide\">Last prune</th><th scope=\"col\" class=\"wide\">Last \
-         audit</th><th scope=\"col\" class=\"wide\">Last drill</th><th scope=\"col\" class=\"num \
-         wide\">Snapshots</th><th scope=\"col\" class=\"num wide\">Size</th></tr></thead><tbody>",
-    );
-    for (cluster, upkeep) in report.rows() {
-        write_cluster_rows(&mut html, cluster, upkeep, report.at);
-    }
-    html.push_markup("</tbody></table></div>");
-    write_notes(&mut html, &report.notices);
-
-    html.push_markup("</section><section><h2>Repositories</h2><dl>");
-    for repository in &report.repositories {
-        html.push_text_between("<dt>", &repository.name, "</dt><dd>");
-        html.push_markup(if repository.files { "external snapshots" } else { "etcdr repository" });
-        html.push_text_between(
-            ", last listed: ",
-            relative_time_or_never(repository.listed_at, report.at),
-            "",
-        );
-        for note in &repository.notes {
-            html.push_text_between("<p class=\"soft\">", note, "</p>");
+    let rows = html! {
+        @for (cluster, upkeep) in report.rows() { (cluster_rows(cluster, upkeep, report.at)) }
+    };
+    let body = html! {
+        header { h1 { "etcdr · all clusters" } span { (moment(report.at)) } }
+        (headline(report, &summary))
+        section { h2 { "Clusters by severity" } (table(&COLUMNS, &rows)) (notes(&report.notices)) }
+        section {
+            h2 { "Repositories" }
+            dl {
+                @for repository in &report.repositories {
+                    dt { (repository.name) }
+                    dd {
+                        @if repository.files { "external snapshots" } @else { "etcdr repository" }
+                        ", last listed: " (relative_time_or_never(repository.listed_at, report.at))
+                        @for note in &repository.notes { p.soft { (note) } }
+                    }
+                }
+            }
         }
-        html.push_markup("</dd>");
-    }
-
-    html.push_markup("</dl></section><footer><a href=\"status.json\">status.json</a>");
-    html.push_markup("<a href=\"metrics\">metrics</a></footer></main></body></html>");
-    html.finish()
+        footer { a href="status.json" { "status.json" } a href="metrics" { "metrics" } }
+    };
+    document(&PageKind::Live { refresh_seconds: 60 }, &format!("{summary} · etcdr"), &body)
 }
 
-fn write_headline(html: &mut Html, report: &ClustersReport, summary: &str) {
+fn headline(report: &ClustersReport, summary: &str) -> Html {
     let has_listing_error = report.repositories.iter().any(|repository| repository.error.is_some());
     let worst = report.clusters.first().and_then(|cluster| cluster.problems.first());
     let class = if has_listing_error {
@@ -114,82 +99,54 @@ fn write_headline(html: &mut Html, report: &ClustersReport, summary: &str) {
     } else {
         worst.map_or("good", |worst| problem_css_class(worst.kind))
     };
-    html.push_text_between("<section class=\"head ", class, "\">").push_text_between(
-        "<p class=\"age\">",
-        summary,
-        "</p>",
-    );
 
-    html.push_markup("<p class=\"row what\">");
-    for kind in ProblemKind::ALL {
-        let count = report.clusters.iter().filter(|cluster| cluster.has(kind)).count();
-        if count > 0 {
-            html.push_text_between("<span class=\"pill ", problem_css_class(kind), "\">")
-                .push_text(problem(kind));
-            html.push_text_between(": ", count, "</span>");
+    html! {
+        section.head.(class) {
+            p.age { (summary) }
+            p.row.what {
+                @for kind in ProblemKind::ALL {
+                    @let count = report.clusters.iter().filter(|it| it.has(kind)).count();
+                    @if count > 0 {
+                        span.pill.(problem_css_class(kind)) { (problem(kind)) ": " (count) }
+                    }
+                }
+            }
+            @for repository in &report.repositories {
+                @if let Some(error) = &repository.error {
+                    p.what { b { (repository.name) } ": " (error) }
+                }
+            }
         }
     }
-    html.push_markup("</p>");
-
-    for repository in &report.repositories {
-        if let Some(error) = &repository.error {
-            html.push_text_between("<p class=\"what\"><b>", &repository.name, "</b>: ")
-                .push_text_between("", error, "</p>");
-        }
-    }
-    html.push_markup("</section>");
 }
 
-/// Writes the table row of a cluster, followed by one row for each of its problems and notes.
-fn write_cluster_rows(
-    html: &mut Html,
-    cluster: &ClusterStatus,
-    upkeep: Upkeep,
-    now: DateTime<Utc>,
-) {
-    html.push_text_between("<tr><td><span class=\"soft\">", &cluster.repository, " /</span> ");
-    html.push_text_between("<b>", &cluster.cluster, "</b>");
-    if cluster.problems.is_empty() {
-        html.push_markup(" <span class=\"pill good\">OK</span>");
-    }
-    if cluster.unsigned {
-        html.push_markup(" <span class=\"soft\">unsigned</span>");
-    }
-
-    html.push_text_between(
-        "</td><td class=\"wide\" title=\"",
-        cluster.newest.as_deref().unwrap_or_default(),
-        "\">",
-    );
-    html.push_text(cluster.taken_at.map_or("none".to_owned(), |time| relative(time, now)));
-    html.push_text_between(
-        "</td><td>",
-        cluster.loss_seconds.map_or("everything".to_owned(), span),
-        "</td>",
-    );
-    html.push_text_between("<td>", relative_time_or_never(cluster.proven_at, now), "</td>");
-    for task in UpkeepTask::ALL {
-        html.push_text_between("<td class=\"wide\">", upkeep_run(upkeep.last(task), now), "</td>");
-    }
-    html.push_text_between("<td class=\"num wide\">", cluster.snapshots, "</td>");
-    html.push_text_between("<td class=\"num wide\">", format_bytes(cluster.bytes), "</td></tr>");
-
-    for finding in &cluster.problems {
-        html.push_text_between(
-            "<tr class=\"more\"><td colspan=\"9\"><span class=\"pill ",
-            problem_css_class(finding.kind),
-            "\">",
-        );
-        html.push_text(problem(finding.kind)).push_text_between(
-            "</span> ",
-            &finding.text,
-            "</td></tr>",
-        );
-    }
-    for note in cluster.notices.iter().filter(|notice| !notice.is_warning()) {
-        html.push_markup("<tr class=\"more\"><td colspan=\"9\" class=\"soft\">");
-        write_message(html, &note.message());
-        html.push_markup("</td></tr>");
+/// Renders the table row of a cluster, followed by one row for each of its problems and notes.
+fn cluster_rows(cluster: &ClusterStatus, upkeep: Upkeep, now: DateTime<Utc>) -> Html {
+    html! {
+        tr {
+            td {
+                span.soft { (cluster.repository) " /" } " " b { (cluster.cluster) }
+                @if cluster.problems.is_empty() { " " span.pill.good { "OK" } }
+                @if cluster.unsigned { " " span.soft { "unsigned" } }
+            }
+            td.wide title=(cluster.newest.as_deref().unwrap_or_default()) {
+                (cluster.taken_at.map_or("none".to_owned(), |time| relative(time, now)))
+            }
+            td { (cluster.loss_seconds.map_or("everything".to_owned(), span)) }
+            td { (relative_time_or_never(cluster.proven_at, now)) }
+            @for task in UpkeepTask::ALL { td.wide { (upkeep_run(upkeep.last(task), now)) } }
+            td.num.wide { (cluster.snapshots) }
+            td.num.wide { (format_bytes(cluster.bytes)) }
+        }
+        @for finding in &cluster.problems {
+            tr.more { td colspan="9" {
+                span.pill.(problem_css_class(finding.kind)) { (problem(finding.kind)) }
+                " " (finding.text)
+            } }
+        }
+        @for note in cluster.notices.iter().filter(|notice| !notice.is_warning()) {
+            tr.more { td.soft colspan="9" { (message_text(&note.message())) } }
+        }
     }
 }
 

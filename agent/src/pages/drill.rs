@@ -2,15 +2,17 @@
 //! first, followed by the evidence.
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     DrillCheck, DrillHistory, DrillOutcome, DrillReport, DrillRun, DrillScenario, DrillStage,
     DrillStep, DrillSummary, DrillVerdict, ProvenRestore,
 };
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{Subcommand, message};
+use maud::{Html, html};
 
 use super::html::{
-    CROSS_MARKER, DIAMOND_MARKER, DOT_MARKER, Html, SQUARE_MARKER, round_coordinate, write_message,
+    Marker, PageKind, document, message_text, or_dash, round_coordinate, table, table_head,
 };
 use crate::format::{grouped, moment, relative, seconds, span};
 
@@ -18,22 +20,25 @@ use crate::format::{grouped, moment, relative, seconds, span};
 #[must_use]
 pub fn render_drill(report: &DrillReport, history: &DrillHistory, now: DateTime<Utc>) -> String {
     let report = &report.without_command_output();
-    let verdict = verdict_label(report.verdict);
-    let mut html = Html::start_report(format!("{verdict} · {} · recovery drill", report.cluster));
-
-    write_header(&mut html, report);
-    write_verdict(&mut html, report, history, now);
-    if let Some(proven) = report.proven() {
-        write_headline_figures(&mut html, &proven);
-    }
-    for run in report.scenarios.iter().take(MAX_SCENARIOS_SHOWN) {
-        write_scenario(&mut html, run, report.deciding_run() != Some(run));
-    }
-    write_history(&mut html, report, history, now);
-    write_footer(&mut html, report, now);
-
-    html.push_markup("</main></body></html>");
-    html.finish()
+    let seconds_taken = (report.ended_at - report.started_at).num_seconds().max(0).unsigned_abs();
+    let body = html! {
+        header { h1 { "Recovery drill · " (report.cluster) } span { (moment(report.started_at)) } }
+        (verdict(report, history, now))
+        @if let Some(proven) = report.proven() { (headline_figures(&proven)) }
+        @for run in report.scenarios.iter().take(MAX_SCENARIOS_SHOWN) {
+            (scenario(run, report.deciding_run() != Some(run)))
+        }
+        (drill_history(report, history, now))
+        footer {
+            span { "drill " (report.drill) }
+            span { "etcdr " (truncate_text(&report.tool_version)) }
+            @if let Some(agent) = &report.by { span { "by agent " (truncate_text(agent)) } }
+            span { "took " (span(seconds_taken)) }
+            span { "page generated " (moment(now)) }
+        }
+    };
+    let title = format!("{} · {} · recovery drill", verdict_label(report.verdict), report.cluster);
+    document(&PageKind::Report, &title, &body)
 }
 
 /// The maximum number of scenarios on the page, which exceeds the number of scenario kinds.
@@ -87,68 +92,44 @@ const fn scenario_title(scenario: DrillScenario) -> &'static str {
     }
 }
 
-fn write_header(html: &mut Html, report: &DrillReport) {
-    html.push_text_between("<header><h1>Recovery drill · ", &report.cluster, "</h1>");
-    html.push_text_between("<span>", moment(report.started_at), "</span></header>");
-}
-
-/// Writes the verdict. If the drill did not pass, adds advice and the time of the last successful
+/// Renders the verdict. If the drill did not pass, adds advice and the time of the last successful
 /// drill.
-fn write_verdict(
-    html: &mut Html,
-    report: &DrillReport,
-    history: &DrillHistory,
-    now: DateTime<Utc>,
-) {
-    html.push_text_between(
-        "<section class=\"head ",
-        verdict_css_class(report.verdict),
-        "\"><span class=\"pill\">",
-    );
-    html.push_text_between("", verdict_label(report.verdict), "</span><p class=\"verdict\">");
-    html.push_text_between("", verdict_sentence(report.verdict), "</p>");
-    html.push_text_between("<p class=\"soft\">", truncate_text(&report.summary), "</p>");
-
+fn verdict(report: &DrillReport, history: &DrillHistory, now: DateTime<Utc>) -> Html {
     let advice = match report.verdict {
-        DrillVerdict::BackupBad => {
-            message![
-                "Take a new snapshot now. Then check the other snapshots with ",
-                Subcommand::Audit.args(["--level", "semantic"]),
-                "."
-            ]
-        }
-        DrillVerdict::NotCarriedOut => "Fix the error above and run the drill again.".into(),
-        DrillVerdict::Proven | DrillVerdict::ProvenWithWarnings => {
-            html.push_markup("</section>");
-            return;
-        }
+        DrillVerdict::BackupBad => Some(message![
+            "Take a new snapshot now. Then check the other snapshots with ",
+            Subcommand::Audit.args(["--level", "semantic"]),
+            "."
+        ]),
+        DrillVerdict::NotCarriedOut => Some("Fix the error above and run the drill again.".into()),
+        DrillVerdict::Proven | DrillVerdict::ProvenWithWarnings => None,
     };
-
-    html.push_markup("<div class=\"state\"><p>");
-    write_message(html, &advice);
     let last_passed =
         history.drills.iter().find(|drill| drill.proven.is_some() && drill.drill < report.drill);
-    match last_passed {
-        Some(drill) => html.push_text_between(
-            " The last successful drill was ",
-            relative(drill.ended_at, now),
-            ".",
-        ),
-        None => html.push_markup(" No earlier drill has passed."),
-    };
-    html.push_markup("</p></div></section>");
+
+    html! {
+        section.head.(verdict_css_class(report.verdict)) {
+            span.pill { (verdict_label(report.verdict)) }
+            p.verdict { (verdict_sentence(report.verdict)) }
+            p.soft { (truncate_text(&report.summary)) }
+            @if let Some(advice) = advice {
+                div.state { p {
+                    (message_text(&advice))
+                    @if let Some(drill) = last_passed {
+                        " The last successful drill was " (relative(drill.ended_at, now)) "."
+                    } @else {
+                        " No earlier drill has passed."
+                    }
+                } }
+            }
+        }
+    }
 }
 
-/// Writes the key figures: recovery time, potential data loss, verification result and snapshot
+/// Renders the key figures: recovery time, potential data loss, verification result and snapshot
 /// time.
-fn write_headline_figures(html: &mut Html, proven: &ProvenRestore) {
-    html.push_markup("<div class=\"cards\">");
-    write_card(
-        html,
-        "Recovery time",
-        &seconds(proven.rto_seconds),
-        "from the start of the restore to a healthy cluster",
-    );
+fn headline_figures(proven: &ProvenRestore) -> Html {
+    let recovery = "from the start of the restore to a healthy cluster";
 
     let age = proven.rpo.and_then(|rpo| rpo.age_seconds);
     let behind = match proven.rpo.and_then(|rpo| rpo.revisions_behind) {
@@ -157,75 +138,58 @@ fn write_headline_figures(html: &mut Html, proven: &ProvenRestore) {
         _ => String::new(),
     };
     let data_loss = age.map_or_else(|| "Unknown".to_owned(), span);
-    let detail = format!("age of the backup when the drill started{behind}");
-    write_card(html, "Potential data loss", &data_loss, &detail);
+    let loss_detail = format!("age of the backup when the drill started{behind}");
 
-    let value = match proven.differences {
+    let differences = match proven.differences {
         0 => "No differences".to_owned(),
-        1 => "1 difference".to_owned(),
-        count => format!("{count} differences"),
+        count => counted(count, "difference"),
     };
-    write_card(html, "Verification", &value, &format!("checks run: {}", proven.checks));
 
     let snapshot = &proven.snapshot;
     let taken = snapshot.taken_at.map(|time| time.format("%b %-d, %H:%M UTC").to_string());
     let taken = taken.unwrap_or_else(|| "Unknown".to_owned());
-    let detail = format!("{}, revision {}", format_bytes(snapshot.db_size), snapshot.revision);
-    write_card(html, "Snapshot time", &taken, &detail);
-    html.push_markup("</div>");
+    let size = format!("{}, revision {}", format_bytes(snapshot.db_size), snapshot.revision);
+    html! {
+        div.cards {
+            (card("Recovery time", &seconds(proven.rto_seconds), recovery))
+            (card("Potential data loss", &data_loss, &loss_detail))
+            (card("Verification", &differences, &format!("checks run: {}", proven.checks)))
+            (card("Snapshot time", &taken, &size))
+        }
+    }
 }
 
-pub(super) fn write_card(html: &mut Html, title: &'static str, value: &str, detail: &str) {
-    html.push_text_between("<section><h2>", title, "</h2><b>")
-        .push_text_between("", value, "</b><p>");
-    html.push_text_between("", detail, "</p></section>");
+pub(super) fn card(title: &str, value: &str, detail: &str) -> Html {
+    html! { section { h2 { (title) } b { (value) } p { (detail) } } }
 }
 
-/// Writes the section for one scenario: its verdict, step durations and checks.
-fn write_scenario(html: &mut Html, run: &DrillRun, show_summary: bool) {
-    html.push_text_between(
-        "<section class=\"run ",
-        verdict_css_class(run.verdict),
-        "\"><div class=\"row\"><h3>",
-    );
-    html.push_text_between("", scenario_title(run.scenario), "</h3><span class=\"pill\">");
-    html.push_text_between("", verdict_label(run.verdict), "</span></div>");
-    // The scenario that decided the verdict already has its summary at the top of the page.
-    if show_summary {
-        html.push_text_between("<p class=\"soft\">", truncate_text(&run.summary), "</p>");
+/// Renders the section for one scenario: its verdict, step durations and checks.
+fn scenario(run: &DrillRun, show_summary: bool) -> Html {
+    let mut details = Vec::new();
+    if run.members > 0 {
+        details.push(counted(run.members, "member"));
+    }
+    if let Some(version) = &run.etcd_version {
+        details.push(format!("etcd {}", truncate_text(version)));
+    }
+    if let Some(snapshot) = &run.snapshot {
+        details.extend(snapshot.point.as_deref().map(truncate_text));
+        details.push(snapshot.id.to_string());
     }
 
-    write_recovery_steps(html, run);
-    write_checks_table(html, run);
-
-    let members = match run.members {
-        0 => None,
-        1 => Some("1 member".to_owned()),
-        count => Some(format!("{count} members")),
-    };
-    let etcd = run.etcd_version.as_ref().map(|version| format!("etcd {}", truncate_text(version)));
-    let snapshot = run.snapshot.as_ref().map(|snapshot| snapshot.id.to_string());
-    let point_in_time =
-        run.snapshot.as_ref().and_then(|snapshot| snapshot.point.as_deref()).map(truncate_text);
-    let details: Vec<_> = [members, etcd, point_in_time, snapshot].into_iter().flatten().collect();
-    if !details.is_empty() {
-        html.push_text_between("<p class=\"mono soft about\">", details.join(" · "), "</p>");
+    html! {
+        section.run.(verdict_css_class(run.verdict)) {
+            div.row {
+                h3 { (scenario_title(run.scenario)) }
+                span.pill { (verdict_label(run.verdict)) }
+            }
+            // The scenario that decided the verdict has its summary at the top of the page.
+            @if show_summary { p.soft { (truncate_text(&run.summary)) } }
+            (recovery_steps(run))
+            @if !run.checks.is_empty() { (checks_table(run)) }
+            @if !details.is_empty() { p.mono.soft.about { (details.join(" · ")) } }
+        }
     }
-    html.push_markup("</section>");
-}
-
-fn write_footer(html: &mut Html, report: &DrillReport, now: DateTime<Utc>) {
-    html.push_text_between("<footer><span>drill ", report.drill, "</span><span>etcdr ");
-    html.push_text_between("", truncate_text(&report.tool_version), "</span>");
-    if let Some(agent) = &report.by {
-        html.push_text_between("<span>by agent ", truncate_text(agent), "</span>");
-    }
-    html.push_text_between("<span>took ", format_drill_duration(report), "</span>");
-    html.push_text_between("<span>page generated ", moment(now), "</span></footer>");
-}
-
-fn format_drill_duration(report: &DrillReport) -> String {
-    span((report.ended_at - report.started_at).num_seconds().max(0).unsigned_abs())
 }
 
 /// The maximum number of characters shown per text. The output of a custom check can be long.
@@ -297,52 +261,45 @@ const CHECK_TITLES: [(&str, &str); 29] = [
     ("kubernetes", "Kubernetes objects can be decoded"),
 ];
 
-fn write_checks_table(html: &mut Html, run: &DrillRun) {
-    if run.checks.is_empty() {
-        return;
-    }
-
+fn checks_table(run: &DrillRun) -> Html {
     let mut checks: Vec<&DrillCheck> = run.checks.iter().collect();
     // The sort is stable, so checks with the same outcome keep their order.
     checks.sort_by_key(|check| std::cmp::Reverse(severity_rank(check.outcome)));
 
-    html.push_markup("<div class=\"scroll\"><table class=\"checks\"><caption>Checks</caption>");
-    html.push_markup("<thead><tr><th scope=\"col\">Check</th><th scope=\"col\">Result</th>");
-    html.push_markup("<th scope=\"col\">Details</th></tr></thead><tbody>");
-    for check in checks.iter().take(MAX_CHECKS_SHOWN) {
-        write_check_row(html, check);
-    }
-    html.push_markup("</tbody></table></div>");
-
-    if checks.len() > MAX_CHECKS_SHOWN {
-        let omitted = checks.len() - MAX_CHECKS_SHOWN;
-        html.push_text_between("<p class=\"soft\">… and ", omitted, " more in the report</p>");
+    html! {
+        div.scroll { table.checks {
+            caption { "Checks" }
+            (table_head(&[("Check", ""), ("Result", ""), ("Details", "")]))
+            tbody { @for check in checks.iter().take(MAX_CHECKS_SHOWN) { (check_row(check)) } }
+        } }
+        @if checks.len() > MAX_CHECKS_SHOWN {
+            p.soft { "… and " (checks.len() - MAX_CHECKS_SHOWN) " more in the report" }
+        }
     }
 }
 
-fn write_check_row(html: &mut Html, check: &DrillCheck) {
+fn check_row(check: &DrillCheck) -> Html {
     let (class, label) = outcome_class_and_label(check.outcome);
-    let title = CHECK_TITLES.iter().find(|(name, _)| *name == check.name).map(|(_, title)| *title);
-    html.push_markup("<tr><td class=\"name\">")
-        .push_text(title.unwrap_or(&truncate_text(&check.name)));
-    if title.is_some() {
-        html.push_text_between("<br><span class=\"mono soft\">", &check.name, "</span>");
+    let known = CHECK_TITLES.iter().find(|(name, _)| *name == check.name);
+    html! {
+        tr {
+            td.name {
+                @if let Some((name, title)) = known {
+                    (title) br; span.mono.soft { (name) }
+                } @else {
+                    (truncate_text(&check.name))
+                }
+            }
+            td class=(class) { span.tone { (label) } }
+            td {
+                (truncate_text(&check.found))
+                @if matches!(check.outcome, DrillOutcome::Warning | DrillOutcome::Failed) {
+                    br; span.soft { "expected: " (truncate_text(&check.expected)) }
+                }
+                @if let Some(note) = &check.note { br; span.soft { (truncate_text(note)) } }
+            }
+        }
     }
-
-    html.push_text_between("</td><td class=\"", class, "\"><span class=\"tone\">");
-    html.push_text_between("", label, "</span></td><td>");
-    html.push_text(truncate_text(&check.found));
-    if matches!(check.outcome, DrillOutcome::Warning | DrillOutcome::Failed) {
-        html.push_text_between(
-            "<br><span class=\"soft\">expected: ",
-            truncate_text(&check.expected),
-            "</span>",
-        );
-    }
-    if let Some(note) = &check.note {
-        html.push_text_between("<br><span class=\"soft\">", truncate_text(note), "</span>");
-    }
-    html.push_markup("</td></tr>");
 }
 
 // The recovery steps as a waterfall chart. Each bar starts where the previous one ends, so the
@@ -363,51 +320,46 @@ const fn stage_title(stage: DrillStage) -> &'static str {
     }
 }
 
-fn write_recovery_steps(html: &mut Html, run: &DrillRun) {
+fn recovery_steps(run: &DrillRun) -> Html {
     let is_recovery_step = |step: &&DrillStep| step.step.is_recovery_step();
-    let steps: Vec<_> = run.steps.iter().filter(is_recovery_step).take(MAX_STEPS_SHOWN).collect();
-    let total_seconds: f64 = steps.iter().map(|step| step.seconds).sum();
+    let mut steps = Vec::new();
+    let mut total_seconds = 0.0;
+    for step in run.steps.iter().filter(is_recovery_step).take(MAX_STEPS_SHOWN) {
+        steps.push((total_seconds, step));
+        total_seconds += step.seconds;
+    }
     if steps.is_empty() {
-        return;
+        return Html::default();
     }
 
-    html.push_markup("<table class=\"steps\"><caption>Recovery steps</caption><tbody>");
-    let mut elapsed = 0.0;
-    for step in steps {
-        let percent = |part: f64| {
-            round_coordinate((part / total_seconds.max(f64::MIN_POSITIVE) * 100.0).min(100.0))
-        };
-        html.push_text_between(
-            "<tr><th scope=\"row\">",
-            stage_title(step.step),
-            "</th><td aria-hidden=\"true\">",
-        );
-        html.push_markup("<svg width=\"100%\" height=\"14\"><rect class=\"rail\" width=\"100%\" ");
-        html.push_markup("height=\"14\" rx=\"3\"/>");
-        // The minimum width keeps very short steps visible.
-        html.push_text_between(
-            "<rect class=\"bar\" height=\"14\" rx=\"3\" x=\"",
-            percent(elapsed),
-            "%\" width=\"",
-        );
-        html.push_text_between("", percent(step.seconds).max(0.4), "%\"/></svg></td>");
-        html.push_text_between("<td class=\"num\">", seconds(step.seconds), "</td></tr>");
-        elapsed += step.seconds;
+    let percent = |part: f64| {
+        round_coordinate((part / total_seconds.max(f64::MIN_POSITIVE) * 100.0).min(100.0))
+    };
+    // A cluster that serves wrong data has not recovered.
+    let total =
+        if run.verdict.is_proven() { "Recovery time" } else { "Time until etcd was serving" };
+    html! {
+        table.steps {
+            caption { "Recovery steps" }
+            tbody {
+                @for (start, step) in steps {
+                    // The minimum width keeps very short steps visible.
+                    @let (x, width) = (percent(start), percent(step.seconds).max(0.4));
+                    tr {
+                        th scope="row" { (stage_title(step.step)) }
+                        td aria-hidden="true" { svg width="100%" height="14" {
+                            rect.rail width="100%" height="14" rx="3" {}
+                            rect.bar height="14" rx="3" x={ (x) "%" } width={ (width) "%" } {}
+                        } }
+                        td.num { (seconds(step.seconds)) }
+                    }
+                }
+            }
+            @if let Some(rto) = run.rto_seconds {
+                tfoot { tr { th scope="row" { (total) } td {} td.num { (seconds(rto)) } } }
+            }
+        }
     }
-    html.push_markup("</tbody>");
-
-    if let Some(rto) = run.rto_seconds {
-        // A cluster that serves wrong data has not recovered.
-        let label =
-            if run.verdict.is_proven() { "Recovery time" } else { "Time until etcd was serving" };
-        html.push_text_between(
-            "<tfoot><tr><th scope=\"row\">",
-            label,
-            "</th><td></td><td class=\"num\">",
-        );
-        html.push_text_between("", seconds(rto), "</td></tr></tfoot>");
-    }
-    html.push_markup("</table>");
 }
 
 // The drill history: the verdict and recovery time of each drill.
@@ -421,129 +373,101 @@ const PLOT_TOP: f64 = 16.0;
 /// The height of the plot area, in pixels.
 const PLOT_HEIGHT: f64 = 110.0;
 
-fn write_history(
-    html: &mut Html,
-    report: &DrillReport,
-    history: &DrillHistory,
-    now: DateTime<Utc>,
-) {
+fn drill_history(report: &DrillReport, history: &DrillHistory, now: DateTime<Utc>) -> Html {
     // This drill's report may not be in the repository yet, or may never be stored there.
     let current = report.summarised();
     let others = history.drills.iter().filter(|drill| drill.drill != current.drill);
     let mut drills: Vec<&DrillSummary> = others.chain([&current]).collect();
     drills.sort_by_key(|drill| std::cmp::Reverse(drill.drill));
     drills.truncate(MAX_CHART_DRILLS);
+    if drills.len() == 1 {
+        return html! { section { h2 { "Drill history" } p.soft { "This is the first drill." } } };
+    }
 
-    html.push_markup("<section><h2>Drill history</h2>");
     let passed = drills.iter().filter(|drill| drill.verdict.is_proven()).count();
-    match drills.as_slice() {
-        [_] => {
-            html.push_markup("<p class=\"soft\">This is the first drill.</p></section>");
-            return;
+    let longest = drills.iter().filter_map(|drill| recovery_time(drill)).reduce(f64::max);
+    let doubtful = history.doubtful.len();
+    html! {
+        section {
+            h2 { "Drill history" }
+            p { (passed) " of the last " (drills.len()) " drills passed." }
+            @if let Some(longest) = longest {
+                p.soft {
+                    "The chart shows the recovery time of each drill. The longest was "
+                    (seconds(longest)) "."
+                }
+            }
+            (history_chart(&drills, longest.unwrap_or_default().max(1.0)))
+            (history_table(&drills, now))
+            @if let Some(first) = history.doubtful.first() {
+                p.soft {
+                    (doubtful) " untrusted "
+                    @if doubtful == 1 { "report was" } @else { "reports were" }
+                    " ignored: " (first.reason) "."
+                }
+            }
         }
-        all => {
-            let line = format!("{passed} of the last {} drills passed.", all.len());
-            html.push_text_between("<p>", line, "</p>");
-        }
     }
-
-    let times = drills.iter().filter_map(|drill| Some(drill.proven.as_ref()?.rto_seconds));
-    if let Some(longest) = times.reduce(f64::max) {
-        html.push_text_between(
-            "<p class=\"soft\">The chart shows the recovery time of each drill. The longest was ",
-            seconds(longest),
-            "",
-        );
-        html.push_markup(".</p>");
-    }
-
-    write_history_chart(html, &drills);
-    write_history_table(html, &drills, now);
-    if !history.doubtful.is_empty() {
-        let count = history.doubtful.len();
-        let noun_and_verb = if count == 1 { "report was" } else { "reports were" };
-        html.push_text_between(
-            "<p class=\"soft\">",
-            format!("{count} untrusted {noun_and_verb} ignored: "),
-            "",
-        );
-        html.push_text_between("", &history.doubtful[0].reason, ".</p>");
-    }
-    html.push_markup("</section>");
 }
 
-/// Writes a chart of the recovery times. `drills` must be sorted newest first.
-fn write_history_chart(html: &mut Html, drills: &[&DrillSummary]) {
-    let (Some(newest), Some(oldest)) = (drills.first(), drills.last()) else { return };
+fn recovery_time(drill: &DrillSummary) -> Option<f64> {
+    Some(drill.proven.as_ref()?.rto_seconds)
+}
+
+/// Renders a chart of the recovery times up to `axis_max`, and its legend. `drills` must be sorted
+/// newest first.
+fn history_chart(drills: &[&DrillSummary], axis_max: f64) -> Html {
+    let (Some(newest), Some(oldest)) = (drills.first(), drills.last()) else {
+        return Html::default();
+    };
     let from = oldest.started_at;
     let to = newest.started_at.max(oldest.started_at);
     let period_seconds = (to - from).max(TimeDelta::hours(1)).num_seconds() as f64;
-    let recovery_time =
-        |drill: &DrillSummary| drill.proven.as_ref().map(|proven| proven.rto_seconds);
-    let axis_max =
-        drills.iter().filter_map(|drill| recovery_time(drill)).fold(0.0, f64::max).max(1.0);
 
     // The margin keeps the markers at the edges fully visible.
-    let x = |time: DateTime<Utc>| {
-        round_coordinate(1.5 + (time - from).num_seconds() as f64 / period_seconds * 97.0)
+    let x = |drill: &DrillSummary| {
+        let fraction = (drill.started_at - from).num_seconds() as f64 / period_seconds;
+        format!("{}%", round_coordinate(1.5 + fraction * 97.0))
     };
     let y = |seconds: f64| {
         round_coordinate(PLOT_TOP + PLOT_HEIGHT * (1.0 - seconds / (axis_max * 1.1)))
     };
-
-    html.push_text_between(
-        "<svg role=\"img\" width=\"100%\" height=\"158\" aria-label=\"",
-        history_chart_summary(drills),
-        "\">",
-    );
-    for level in [0.0, axis_max] {
-        html.push_text_between(
-            "<line class=\"grid\" x1=\"0\" x2=\"100%\" y1=\"",
-            y(level),
-            "\" y2=\"",
-        );
-        html.push_text_between("", y(level), "\"/>");
-    }
-
-    let mut previous_point = None;
+    let mut points = Vec::new();
     for drill in drills.iter().rev() {
-        let Some(duration) = recovery_time(drill) else { continue };
-        let point = (x(drill.started_at), y(duration));
-        if let Some((x, y)) = previous_point.replace(point) {
-            html.push_text_between("<line class=\"saw\" x1=\"", x, "%\" y1=\"")
-                .push_text_between("", y, "\" x2=\"");
-            html.push_text_between("", point.0, "%\" y2=\"").push_text_between("", point.1, "\"/>");
+        if let Some(seconds) = recovery_time(drill) {
+            points.push((x(drill), y(seconds)));
         }
     }
 
-    for drill in drills.iter().rev() {
-        html.push_text_between("<svg x=\"", x(drill.started_at), "%\" y=\"");
-        html.push_text_between(
-            "",
-            y(recovery_time(drill).unwrap_or_default()),
-            "\" width=\"1\" height=\"1\">",
-        );
-        html.push_markup(verdict_marker(drill.verdict)).push_text_between(
-            "<title>",
-            moment(drill.started_at),
-            ": ",
-        );
-        html.push_markup(verdict_label(drill.verdict)).push_text_between(
-            ". ",
-            truncate_text(&drill.summary),
-            "</title></svg>",
-        );
+    html! {
+        svg role="img" width="100%" height="158" aria-label=(history_chart_summary(drills)) {
+            @for level in [0.0, axis_max] {
+                line.grid x1="0" x2="100%" y1=(y(level)) y2=(y(level)) {}
+            }
+            @for [(x1, y1), (x2, y2)] in points.array_windows() {
+                line.saw x1=(x1) y1=(y1) x2=(x2) y2=(y2) {}
+            }
+            @for drill in drills.iter().rev() {
+                @let seconds = recovery_time(drill).unwrap_or_default();
+                svg x=(x(drill)) y=(y(seconds)) width="1" height="1" {
+                    (verdict_marker(drill.verdict).shape())
+                    title {
+                        (moment(drill.started_at)) ": " (verdict_label(drill.verdict)) ". "
+                        (truncate_text(&drill.summary))
+                    }
+                }
+            }
+            text.lab x="0" y="150" { (from.format("%b %-d")) }
+            text.lab x="100%" y="150" text-anchor="end" { (to.format("%b %-d")) }
+        }
+        p.key aria-hidden="true" {
+            @for verdict in DrillVerdict::ALL {
+                @if drills.iter().any(|drill| drill.verdict == verdict) {
+                    (verdict_marker(verdict).legend(verdict_label(verdict)))
+                }
+            }
+        }
     }
-
-    let format_day = |time: DateTime<Utc>| time.format("%b %-d").to_string();
-    html.push_text_between("<text class=\"lab\" x=\"0\" y=\"150\">", format_day(from), "</text>");
-    html.push_text_between(
-        "<text class=\"lab\" x=\"100%\" y=\"150\" text-anchor=\"end\">",
-        format_day(to),
-        "</text>",
-    );
-    html.push_markup("</svg>");
-    write_history_legend(html, drills);
 }
 
 /// Returns a text summary of the history chart for screen readers.
@@ -554,68 +478,35 @@ fn history_chart_summary(drills: &[&DrillSummary]) -> String {
     format!("{} drills: {}", drills.len(), counts.join(", "))
 }
 
-const fn verdict_marker(verdict: DrillVerdict) -> &'static str {
+const fn verdict_marker(verdict: DrillVerdict) -> Marker {
     match verdict {
-        DrillVerdict::Proven => DOT_MARKER,
-        DrillVerdict::ProvenWithWarnings => DIAMOND_MARKER,
-        DrillVerdict::NotCarriedOut => SQUARE_MARKER,
-        DrillVerdict::BackupBad => CROSS_MARKER,
+        DrillVerdict::Proven => Marker::Success,
+        DrillVerdict::ProvenWithWarnings => Marker::Warning,
+        DrillVerdict::NotCarriedOut => Marker::NotRun,
+        DrillVerdict::BackupBad => Marker::Failure,
     }
 }
 
-/// Writes a legend for the verdicts that occur in `drills`.
-fn write_history_legend(html: &mut Html, drills: &[&DrillSummary]) {
-    html.push_markup("<p class=\"key\" aria-hidden=\"true\">");
-    for verdict in DrillVerdict::ALL {
-        if drills.iter().any(|drill| drill.verdict == verdict) {
-            html.push_markup("<span><svg width=\"12\" height=\"12\" viewBox=\"-6 -6 12 12\">");
-            html.push_markup(verdict_marker(verdict)).push_text_between(
-                "</svg>",
-                verdict_label(verdict),
-                "</span>",
-            );
+fn history_table(drills: &[&DrillSummary], now: DateTime<Utc>) -> Html {
+    let columns =
+        [("Time", ""), ("Result", ""), ("Recovery time", "num"), ("Backup age", "num wide")];
+    let rows = html! {
+        @for drill in drills.iter().take(MAX_TABLE_DRILLS) {
+            @let age = drill.proven.as_ref().and_then(|proven| proven.rpo?.age_seconds);
+            tr {
+                td.when {
+                    (moment(drill.started_at)) br; span.soft { (relative(drill.started_at, now)) }
+                }
+                td class=(verdict_css_class(drill.verdict)) {
+                    span.tone { (verdict_label(drill.verdict)) }
+                    @if drill.verdict != DrillVerdict::Proven {
+                        br; span.soft { (truncate_text(&drill.summary)) }
+                    }
+                }
+                td.num { (or_dash(recovery_time(drill).map(seconds))) }
+                td.num.wide { (or_dash(age.map(span))) }
+            }
         }
-    }
-    html.push_markup("</p>");
-}
-
-fn write_history_table(html: &mut Html, drills: &[&DrillSummary], now: DateTime<Utc>) {
-    html.push_markup(
-        "<details><summary>Show as a table</summary><div class=\"scroll\"><table><thead><tr>",
-    );
-    html.push_markup("<th scope=\"col\">Time</th><th scope=\"col\">Result</th>");
-    html.push_markup("<th scope=\"col\" class=\"num\">Recovery time</th>");
-    html.push_markup("<th scope=\"col\" class=\"num wide\">Backup age</th></tr></thead><tbody>");
-    for drill in drills.iter().take(MAX_TABLE_DRILLS) {
-        html.push_text_between("<tr><td class=\"when\">", moment(drill.started_at), "<br>");
-        html.push_text_between(
-            "<span class=\"soft\">",
-            relative(drill.started_at, now),
-            "</span></td>",
-        );
-        html.push_text_between(
-            "<td class=\"",
-            verdict_css_class(drill.verdict),
-            "\"><span class=\"tone\">",
-        );
-        html.push_text_between("", verdict_label(drill.verdict), "</span>");
-        if drill.verdict != DrillVerdict::Proven {
-            html.push_text_between(
-                "<br><span class=\"soft\">",
-                truncate_text(&drill.summary),
-                "</span>",
-            );
-        }
-
-        let proven = drill.proven.as_ref();
-        let recovery_time = proven.map_or("–".to_owned(), |proven| seconds(proven.rto_seconds));
-        let age = proven.and_then(|proven| proven.rpo?.age_seconds);
-        html.push_text_between(
-            "</td><td class=\"num\">",
-            recovery_time,
-            "</td><td class=\"num wide\">",
-        );
-        html.push_text_between("", age.map_or("–".to_owned(), span), "</td></tr>");
-    }
-    html.push_markup("</tbody></table></div></details>");
+    };
+    html! { details { summary { "Show as a table" } (table(&columns, &rows)) } }
 }

@@ -1,115 +1,132 @@
-//! Builds HTML that is safe from injection. Markup must be a `&'static str`, and all other content
-//! is escaped.
+//! The frame of every page, and the elements that several pages have.
 
-use std::fmt::{self, Display, Write as _};
+use std::fmt::Display;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_schemas::escape::{escape, is_hidden};
+use etcdr_schemas::escape::escape_lines;
 use etcdr_schemas::{Message, MessagePart, Notice};
+use maud::{DOCTYPE, Html, html};
 
-/// An HTML document under construction.
-#[derive(Debug, Default)]
-pub(super) struct Html(String);
+const STYLE: Html = Html::from_already_escaped_const(include_str!("style.css"));
+const REPORT_STYLE: Html = Html::from_already_escaped_const(include_str!("drill/style.css"));
 
-impl Html {
-    /// Starts a document about drills, up to the opening `<main>`. Such a page is also shared as a
-    /// file, without the agent's HTTP headers, so it embeds its policy.
-    pub(super) fn start_report(title: impl Display) -> Self {
-        let mut html = Self::default();
-        html.push_markup("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
-        html.push_markup("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
-        html.push_markup(
-            "<meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; \
-             style-src 'unsafe-inline'\">",
-        );
-        html.push_text_between("<title>", title, "</title><style>");
-        html.push_markup(include_str!("style.css")).push_markup(include_str!("drill/style.css"));
-        html.push_markup("</style></head><body><main>");
-        html
-    }
-
-    /// Appends trusted markup without escaping it.
-    pub(super) fn push_markup(&mut self, markup: &'static str) -> &mut Self {
-        self.0.push_str(markup);
-        self
-    }
-
-    /// Appends escaped text, which is also safe inside a quoted attribute.
-    pub(super) fn push_text(&mut self, text: impl Display) -> &mut Self {
-        // Writing to a `String` does not fail.
-        let _ = write!(EscapingWriter(&mut self.0), "{text}");
-        self
-    }
-
-    /// Appends escaped `text` between the markup `before` and `after`.
-    pub(super) fn push_text_between(
-        &mut self,
-        before: &'static str,
-        text: impl Display,
-        after: &'static str,
-    ) -> &mut Self {
-        self.push_markup(before).push_text(text).push_markup(after)
-    }
-
-    pub(super) fn finish(self) -> String {
-        self.0
-    }
+/// The kinds of pages, which differ in their heads.
+pub(super) enum PageKind {
+    /// A page that reloads itself.
+    Live { refresh_seconds: u32 },
+    /// A page about drills. It is also shared as a file, without the agent's HTTP headers, so it
+    /// embeds its policy.
+    Report,
 }
 
-/// Writes a message, with its commands and inline code as `<code>` elements.
-pub(super) fn write_message(html: &mut Html, message: &Message) {
-    for part in message.parts() {
-        match part {
-            MessagePart::Text(text) => html.push_text(text),
-            MessagePart::Code(code) => html.push_text_between("<code>", code, "</code>"),
-            MessagePart::Command(command) => html.push_text_between("<code>", command, "</code>"),
-        };
-    }
-}
-
-/// Writes a paragraph for each note.
-pub(super) fn write_notes(html: &mut Html, notes: &[Notice]) {
-    for note in notes {
-        html.push_markup("<p class=\"soft note\">Note: ");
-        write_message(html, &note.message());
-        html.push_markup("</p>");
-    }
-}
-
-/// A writer that HTML-escapes everything that it appends to the string.
-struct EscapingWriter<'a>(&'a mut String);
-
-impl fmt::Write for EscapingWriter<'_> {
-    fn write_str(&mut self, text: &str) -> fmt::Result {
-        for char in text.chars() {
-            match char {
-                '&' => self.0.push_str("&amp;"),
-                '<' => self.0.push_str("&lt;"),
-                '>' => self.0.push_str("&gt;"),
-                '"' => self.0.push_str("&quot;"),
-                '\'' => self.0.push_str("&#39;"),
-                '\n' => self.0.push('\n'),
-                // These characters are invalid in HTML, or change the text direction.
-                hidden if is_hidden(hidden) => {
-                    self.0.push_str(&escape(hidden.encode_utf8(&mut [0; 4])));
+/// Returns a whole document. The templates escape markup, and this function escapes the characters
+/// that are invisible, invalid in HTML, or change the direction of the text.
+pub(super) fn document(kind: &PageKind, title: &str, body: &Html) -> String {
+    let page = html! {
+        (DOCTYPE)
+        html lang="en" {
+            head {
+                meta charset="utf-8";
+                meta name="viewport" content="width=device-width,initial-scale=1";
+                @match kind {
+                    PageKind::Live { refresh_seconds } => {
+                        meta http-equiv="refresh" content=(refresh_seconds);
+                    }
+                    PageKind::Report => {
+                        meta http-equiv="Content-Security-Policy"
+                            content="default-src 'none'; style-src 'unsafe-inline'";
+                    }
                 }
-                other => self.0.push(other),
+                title { (title) }
+                style { (STYLE) @if matches!(kind, PageKind::Report) { (REPORT_STYLE) } }
+            }
+            body { main { (body) } }
+        }
+    };
+    escape_lines(&page.into_string()).into_owned()
+}
+
+/// Renders a message, with its commands and inline code as `<code>` elements.
+pub(super) fn message_text(message: &Message) -> Html {
+    html! {
+        @for part in message.parts() {
+            @match part {
+                MessagePart::Text(text) => (text),
+                MessagePart::Code(code) => code { (code) },
+                MessagePart::Command(command) => code { (command) },
             }
         }
-        Ok(())
     }
 }
 
-// Shared chart elements.
+pub(super) fn notes(notes: &[Notice]) -> Html {
+    html! { @for note in notes { p.soft.note { "Note: " (message_text(&note.message())) } } }
+}
 
-/// The chart marker for a success.
-pub(super) const DOT_MARKER: &str = "<circle class=\"dot\" r=\"4.5\"/>";
-/// The chart marker for a warning.
-pub(super) const DIAMOND_MARKER: &str = "<path class=\"sus\" d=\"M0-5 5 0 0 5-5 0Z\"/>";
-/// The chart marker for a failure.
-pub(super) const CROSS_MARKER: &str = "<path class=\"fail\" d=\"M-4-4 4 4M4-4-4 4\"/>";
-/// The chart marker for an operation that could not run.
-pub(super) const SQUARE_MARKER: &str = "<path class=\"none\" d=\"M-4-4H4V4H-4Z\"/>";
+/// Renders a table that scrolls on a narrow screen. Each column has a title and a CSS class.
+pub(super) fn table(columns: &[(&str, &str)], rows: &Html) -> Html {
+    html! { div.scroll { table { (table_head(columns)) tbody { (rows) } } } }
+}
+
+pub(super) fn table_head(columns: &[(&str, &str)]) -> Html {
+    html! {
+        thead { tr {
+            @for (title, class) in columns {
+                @if class.is_empty() {
+                    th scope="col" { (title) }
+                } @else {
+                    th scope="col" class=(class) { (title) }
+                }
+            }
+        } }
+    }
+}
+
+/// Renders a state as a label with a background. `class` colors it.
+pub(super) fn pill(class: &str, label: &str) -> Html {
+    html! { span class=(class) { span.pill { (label) } } }
+}
+
+/// Renders a state as text with a symbol. `class` colors it.
+pub(super) fn tone(class: &str, label: &str) -> Html {
+    html! { span class=(class) { span.tone { (label) } } }
+}
+
+pub(super) fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or("–".to_owned(), |value| value.to_string())
+}
+
+// The elements of charts.
+
+/// The shape that marks an event in a chart.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Marker {
+    Success,
+    Deleted,
+    Warning,
+    Failure,
+    NotRun,
+}
+
+impl Marker {
+    pub(super) fn shape(self) -> Html {
+        html! {
+            @match self {
+                Self::Success => circle.dot r="4.5" {},
+                Self::Deleted => circle.gone r="3.5" {},
+                Self::Warning => path.sus d="M0-5 5 0 0 5-5 0Z" {},
+                Self::Failure => path.fail d="M-4-4 4 4M4-4-4 4" {},
+                Self::NotRun => path.none d="M-4-4H4V4H-4Z" {},
+            }
+        }
+    }
+
+    pub(super) fn legend(self, label: &str) -> Html {
+        html! {
+            span { svg width="12" height="12" viewBox="-6 -6 12 12" { (self.shape()) } (label) }
+        }
+    }
+}
 
 /// The time range that a chart covers, ending at the current time.
 pub(super) struct ChartTimeRange {
@@ -124,52 +141,39 @@ impl ChartTimeRange {
         ((time - self.from).num_milliseconds() as f64 / total_millis).clamp(0.0, 1.0)
     }
 
-    /// Writes the labels of the time axis at the vertical position `y`.
-    pub(super) fn write_time_labels(&self, html: &mut Html, y: u32) {
+    /// Renders the labels of the time axis at the vertical position `y`.
+    pub(super) fn time_labels(&self, y: u32) -> Html {
         let duration = self.now - self.from;
         let format = if duration > TimeDelta::days(2) { "%b %-d" } else { "%H:%M" };
-        for (percent, anchor) in [(0, "start"), (25, "middle"), (50, "middle"), (75, "middle")] {
-            let time = self.from + duration * percent / 100;
-            html.push_text_between("<text class=\"lab\" y=\"", y, "\" x=\"").push_text_between(
-                "",
-                percent,
-                "%\" text-anchor=\"",
-            );
-            html.push_text_between("", anchor, "\">").push_text_between(
-                "",
-                time.format(format),
-                "</text>",
-            );
+        let labels = [(0, "start"), (25, "middle"), (50, "middle"), (75, "middle")];
+        html! {
+            @for (percent, anchor) in labels {
+                @let time = self.from + duration * percent / 100;
+                text.lab y=(y) x={ (percent) "%" } text-anchor=(anchor) { (time.format(format)) }
+            }
+            text.lab y=(y) x="100%" text-anchor="end" { "now" }
         }
-        html.push_text_between(
-            "<text class=\"lab\" y=\"",
-            y,
-            "\" x=\"100%\" text-anchor=\"end\">now</text>",
-        );
     }
 }
 
-/// Writes a line through `points` and shades the area below it. Coordinates refer to a 1000 by 1000
-/// view box that is stretched to fit.
-pub(super) fn write_area_line(html: &mut Html, points: &[(f64, f64)]) {
-    let (Some(first), Some(last)) = (points.first(), points.last()) else { return };
-    let coordinates: String = points
-        .iter()
-        .map(|(x, y)| format!("{},{} ", round_coordinate(*x), round_coordinate(*y)))
-        .collect();
-
-    html.push_text_between(
-        "<polygon class=\"area\" points=\"",
-        round_coordinate(first.0),
-        ",1000 ",
-    )
-    .push_text(&coordinates);
-    html.push_text_between("", round_coordinate(last.0), ",1000\"/>");
-    html.push_text_between(
-        "<polyline class=\"saw\" vector-effect=\"non-scaling-stroke\" points=\"",
-        coordinates,
-        "\"/>",
-    );
+/// Renders a line through `points`, and shades the area below it. Their coordinates go up to 1000,
+/// and are stretched to the full width and to `height`.
+pub(super) fn area_line(y: f64, height: f64, points: &[(f64, f64)]) -> Html {
+    let mut line = String::new();
+    for (x, y) in points {
+        line.push_str(&format!("{},{} ", round_coordinate(*x), round_coordinate(*y)));
+    }
+    html! {
+        svg x="0" y=(y) width="100%" height=(height) viewBox="0 0 1000 1000"
+            preserveAspectRatio="none"
+        {
+            @if let (Some(first), Some(last)) = (points.first(), points.last()) {
+                @let (left, right) = (round_coordinate(first.0), round_coordinate(last.0));
+                polygon.area points={ (left) ",1000 " (line) (right) ",1000" } {}
+                polyline.saw vector-effect="non-scaling-stroke" points=(line) {}
+            }
+        }
+    }
 }
 
 /// Rounds a coordinate to two decimal places, which is finer than any screen can show.

@@ -2,217 +2,172 @@
 //! color alone.
 
 use etcdr_operations::save::parse_alarm;
-use etcdr_schemas::report::{BreakReport, CopyStatus, MemberStatus, StatusReport, UpkeepTask};
+use etcdr_schemas::plural::counted;
+use etcdr_schemas::report::{
+    BreakReport, CopyStatus, MemberStatus, ScheduleStatus, StatusReport, UpkeepTask,
+};
 use etcdr_schemas::units::format_bytes;
+use maud::{Html, html};
 
-use super::html::{Html, write_notes};
+use super::html::{PageKind, document, notes, or_dash, table, tone};
 use super::{changes, chart, headline};
 use crate::format::{moment, relative, span, stored_size, upkeep_run};
 use crate::status::health;
+
+/// The maximum number of rows in the tables of snapshots and breaks.
+const MAX_ROWS: usize = 20;
+const MAX_MEMBER_ERRORS: usize = 3;
 
 /// Renders the status page as a complete HTML document, with a table of the `breaks` between
 /// lineages.
 #[must_use]
 pub fn render(report: &StatusReport, breaks: &[BreakReport]) -> String {
     let health = report.health.clone().unwrap_or_else(|| health(report, None));
-
-    let mut html = Html::default();
-    html.push_markup("<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">");
-    html.push_markup("<meta name=\"viewport\" content=\"width=device-width,initial-scale=1\">");
-    html.push_markup("<meta http-equiv=\"refresh\" content=\"15\"><title>");
-    html.push_text(&health.title)
-        .push_markup(" · ")
-        .push_text(&report.cluster)
-        .push_markup(" · etcdr</title><style>");
-    html.push_markup(include_str!("style.css")).push_markup("</style></head><body><main>");
-
-    write_header(&mut html, report);
-    headline::write_health_card(&mut html, report, &health);
-    headline::write_warnings(&mut html, report, &health);
-    write_summary_cards(&mut html, report);
-    write_upkeep(&mut html, report);
-    write_snapshot_history(&mut html, report);
-    write_breaks(&mut html, breaks);
-    changes::write_change_archive_section(&mut html, report);
-    html.push_markup("<div class=\"two\">");
-    write_members(&mut html, report);
-    write_schedules(&mut html, report);
-    html.push_markup("</div>");
-    write_replicas(&mut html, report);
-    write_recipients(&mut html, report);
-    write_footer(&mut html, report);
-
-    html.push_markup("</main></body></html>");
-    html.finish()
-}
-
-fn write_header(html: &mut Html, report: &StatusReport) {
-    html.push_text_between("<header><h1>etcdr · ", &report.cluster, "</h1>");
-    html.push_text_between("<span>agent ", &report.agent, "</span>");
-    if let Some(repository) = &report.repository {
-        html.push_text_between("<span class=\"mono\">", repository, "</span>");
-    }
-    html.push_text_between("<span>version ", &report.version, "</span><span>started ");
-    html.push_text_between("", relative(report.started_at, report.at), "</span></header>");
-}
-
-fn write_upkeep(html: &mut Html, report: &StatusReport) {
-    let Some(upkeep) = &report.upkeep else { return };
-
-    html.push_markup("<section><h2>Upkeep, by any host</h2><dl>");
-    for task in UpkeepTask::ALL {
-        // The health card states the drill.
-        if task == UpkeepTask::Drill && report.drills.is_some() {
-            continue;
+    let body = html! {
+        header {
+            h1 { "etcdr · " (report.cluster) }
+            span { "agent " (report.agent) }
+            @if let Some(repository) = &report.repository { span.mono { (repository) } }
+            span { "version " (report.version) }
+            span { "started " (relative(report.started_at, report.at)) }
         }
-        html.push_text_between("<dt>Last ", task.name(), "</dt>");
-        html.push_text_between("<dd>", upkeep_run(upkeep.last(task), report.at), "</dd>");
-    }
-    html.push_markup("</dl>");
-    write_notes(html, &report.notices);
-    html.push_markup("</section>");
-}
-
-fn write_snapshot_history(html: &mut Html, report: &StatusReport) {
-    html.push_markup("<section><h2>Snapshot history</h2>");
-    if report.timeline.is_empty() {
-        html.push_markup("<p class=\"soft\">No snapshots to show yet.</p></section>");
-        return;
-    }
-
-    chart::write_snapshot_age_chart(html, report);
-    html.push_markup(
-        "<details><summary>Show recent snapshots as a table</summary><div \
-         class=\"scroll\"><table><thead><tr>",
-    );
-    html.push_markup(
-        "<th scope=\"col\">Time</th><th scope=\"col\">Result</th><th scope=\"col\" \
-         class=\"wide\">Schedule</th>",
-    );
-    html.push_markup(
-        "<th scope=\"col\" class=\"num wide\">Size</th><th scope=\"col\" class=\"num \
-         wide\">Duration</th></tr></thead><tbody>",
-    );
-
-    for entry in report.timeline.iter().take(20) {
-        html.push_text_between("<tr><td class=\"when\">", moment(entry.at), "</td><td>");
-        html.push_text(chart::outcome_label(entry));
-        if let Some(id) = entry.id {
-            html.push_text_between(" <span class=\"mono id soft\">", id, "</span>");
+        (headline::health_card(report, &health))
+        (headline::warnings(report, &health))
+        div.cards {
+            (repository_card(report))
+            (verification_card(report))
+            (prune_card(report))
+            (quota_card(report))
         }
-        if let Some(error) = &entry.error {
-            html.push_text_between(": ", error, "");
-        }
-        html.push_text_between(
-            "</td><td class=\"wide\">",
-            entry.schedule.as_deref().unwrap_or("–"),
-            "</td>",
-        );
-        html.push_markup("<td class=\"num wide\">");
-        html.push_text(entry.stored_size.map_or("–".to_owned(), format_bytes));
-        let duration =
-            entry.seconds.map_or("–".to_owned(), |duration| format!("{duration:.1} s"));
-        html.push_text_between("</td><td class=\"num wide\">", duration, "</td></tr>");
-    }
-    html.push_markup("</tbody></table></div></details></section>");
-}
-
-fn write_breaks(html: &mut Html, breaks: &[BreakReport]) {
-    if breaks.is_empty() {
-        return;
-    }
-
-    html.push_markup("<section><h2>Breaks in the history</h2><div class=\"scroll\"><table>");
-    html.push_markup("<thead><tr><th scope=\"col\">First seen</th><th scope=\"col\">Event</th>");
-    html.push_markup("</tr></thead><tbody>");
-    for report in breaks.iter().rev().take(20) {
-        html.push_text_between("<tr><td class=\"when\">", moment(report.origin.seen_at), "</td>");
-        html.push_text_between("<td>", report.origin.kind, "; ");
-        html.push_text_between("", report.other_side(), "</td></tr>");
-    }
-    html.push_markup("</tbody></table></div></section>");
-}
-
-fn write_footer(html: &mut Html, report: &StatusReport) {
-    html.push_text_between(
-        "<footer><span>updated ",
-        moment(report.at),
-        ", refreshes every 15 s</span>",
-    );
-    html.push_markup("<a href=\"/status.json\">status.json</a><a href=\"/metrics\">metrics</a>");
-    html.push_markup("<a href=\"/readyz\">readyz</a><a href=\"/livez\">livez</a></footer>");
-}
-
-// The individual sections of the page.
-
-/// Writes the cards for the repository, the last verification, the last prune and the quota.
-fn write_summary_cards(html: &mut Html, report: &StatusReport) {
-    html.push_markup("<div class=\"cards\">");
-    write_repository_card(html, report);
-    write_verification_card(html, report);
-    write_prune_card(html, report);
-    write_quota_card(html, report);
-    html.push_markup("</div>");
-}
-
-/// Writes a summary card. `class` is the CSS class that colors `value`.
-fn write_card(
-    html: &mut Html,
-    title: &'static str,
-    class: &'static str,
-    value: &str,
-    detail: &str,
-) {
-    html.push_text_between("<section><h2>", title, "</h2><b class=\"")
-        .push_text_between("", class, "\">");
-    if class == "bad" {
-        html.push_text_between("<span class=\"tone\">", value, "</span>");
-    } else {
-        html.push_text(value);
-    }
-    html.push_text_between("</b><p>", detail, "</p></section>");
-}
-
-fn write_repository_card(html: &mut Html, report: &StatusReport) {
-    match &report.stored {
-        None => write_card(html, "Repository", "", "–", "not listed yet"),
-        Some(stored) => {
-            let noun = if stored.snapshots == 1 { "snapshot" } else { "snapshots" };
-            let value = format!("{} {noun}", stored.snapshots);
-            let listed = relative(stored.at, report.at);
-            let mut detail = format!("{}; listed {listed}", stored_size(stored));
-            if stored.unlisted_images > 0 {
-                let size = format_bytes(stored.unlisted_bytes);
-                detail =
-                    format!("{detail}; plus {size} from deleted snapshots or unfinished uploads");
+        (upkeep(report))
+        (snapshot_history(report))
+        @if !breaks.is_empty() { (history_breaks(breaks)) }
+        @if let Some(stream) = &report.stream { (changes::change_archive(report, stream)) }
+        div.two { (members(report)) (schedules(report)) }
+        @if !report.copies.is_empty() { (replicas(report)) }
+        @if let Some(own) = &report.recipients { (recipients(report, own)) }
+        footer {
+            span { "updated " (moment(report.at)) ", refreshes every 15 s" }
+            @for name in ["status.json", "metrics", "readyz", "livez"] {
+                a href={ "/" (name) } { (name) }
             }
-            if report.store.as_ref().is_some_and(|store| store.gone) {
-                let detail =
-                    format!("had {value} when last listed, {}", relative(stored.at, report.at));
-                return write_card(html, "Repository", "bad", "Not found", &detail);
-            }
-            write_card(html, "Repository", "", &value, &detail);
         }
-    }
+    };
+    let title = format!("{} · {} · etcdr", health.title, report.cluster);
+    document(&PageKind::Live { refresh_seconds: 15 }, &title, &body)
 }
 
-fn write_verification_card(html: &mut Html, report: &StatusReport) {
-    match &report.last_verify {
-        None => write_card(html, "Last verification", "", "–", "none since the agent started"),
-        Some(verification) => {
-            let when = relative(verification.at, report.at);
-            match &verification.failure {
-                None => {
-                    let detail = format!("level {}, {when}", verification.level);
-                    write_card(html, "Last verification", "good", "Passed", &detail);
-                }
-                Some(failure) => {
-                    let detail = error_detail(report, &["verify.failed"], failure, &when);
-                    write_card(html, "Last verification", "bad", "Corrupt", &detail);
+fn upkeep(report: &StatusReport) -> Html {
+    let Some(upkeep) = &report.upkeep else { return Html::default() };
+    html! {
+        section {
+            h2 { "Upkeep, by any host" }
+            dl {
+                @for task in UpkeepTask::ALL {
+                    // The health card states the drill.
+                    @if task != UpkeepTask::Drill || report.drills.is_none() {
+                        dt { "Last " (task.name()) }
+                        dd { (upkeep_run(upkeep.last(task), report.at)) }
+                    }
                 }
             }
+            (notes(&report.notices))
         }
     }
+}
+
+fn snapshot_history(report: &StatusReport) -> Html {
+    let columns = [
+        ("Time", ""),
+        ("Result", ""),
+        ("Schedule", "wide"),
+        ("Size", "num wide"),
+        ("Duration", "num wide"),
+    ];
+    let rows = html! {
+        @for entry in report.timeline.iter().take(MAX_ROWS) {
+            tr {
+                td.when { (moment(entry.at)) }
+                td {
+                    (chart::outcome_label(entry))
+                    @if let Some(id) = entry.id { " " span.mono.id.soft { (id) } }
+                    @if let Some(error) = &entry.error { ": " (error) }
+                }
+                td.wide { (or_dash(entry.schedule.as_ref())) }
+                td.num.wide { (or_dash(entry.stored_size.map(format_bytes))) }
+                td.num.wide { (or_dash(entry.seconds.map(|seconds| format!("{seconds:.1} s")))) }
+            }
+        }
+    };
+    html! {
+        section {
+            h2 { "Snapshot history" }
+            @if report.timeline.is_empty() {
+                p.soft { "No snapshots to show yet." }
+            } @else {
+                (chart::snapshot_age_chart(report))
+                details { summary { "Show recent snapshots as a table" } (table(&columns, &rows)) }
+            }
+        }
+    }
+}
+
+fn history_breaks(breaks: &[BreakReport]) -> Html {
+    let columns = [("First seen", ""), ("Event", "")];
+    let rows = html! {
+        @for report in breaks.iter().rev().take(MAX_ROWS) {
+            tr {
+                td.when { (moment(report.origin.seen_at)) }
+                td { (report.origin.kind) "; " (report.other_side()) }
+            }
+        }
+    };
+    html! { section { h2 { "Breaks in the history" } (table(&columns, &rows)) } }
+}
+
+// The summary cards.
+
+/// Renders a summary card. `class` is the CSS class that colors `value`.
+fn card(title: &str, class: &str, value: &str, detail: &str) -> Html {
+    html! {
+        section {
+            h2 { (title) }
+            b class=(class) { @if class == "bad" { span.tone { (value) } } @else { (value) } }
+            p { (detail) }
+        }
+    }
+}
+
+fn repository_card(report: &StatusReport) -> Html {
+    const TITLE: &str = "Repository";
+    let Some(stored) = &report.stored else { return card(TITLE, "", "–", "not listed yet") };
+
+    let value = counted(stored.snapshots, "snapshot");
+    let listed = relative(stored.at, report.at);
+    if report.store.as_ref().is_some_and(|store| store.gone) {
+        return card(TITLE, "bad", "Not found", &format!("had {value} when last listed, {listed}"));
+    }
+
+    let mut detail = format!("{}; listed {listed}", stored_size(stored));
+    if stored.unlisted_images > 0 {
+        let size = format_bytes(stored.unlisted_bytes);
+        detail = format!("{detail}; plus {size} from deleted snapshots or unfinished uploads");
+    }
+    card(TITLE, "", &value, &detail)
+}
+
+fn verification_card(report: &StatusReport) -> Html {
+    const TITLE: &str = "Last verification";
+    let Some(verification) = &report.last_verify else {
+        return card(TITLE, "", "–", "none since the agent started");
+    };
+
+    let when = relative(verification.at, report.at);
+    if let Some(failure) = &verification.failure {
+        let detail = error_detail(report, &["verify.failed"], failure, &when);
+        return card(TITLE, "bad", "Corrupt", &detail);
+    }
+    card(TITLE, "good", "Passed", &format!("level {}, {when}", verification.level))
 }
 
 /// Returns the time of an error, and the error unless a warning with one of `codes` reports it.
@@ -220,28 +175,28 @@ fn error_detail(report: &StatusReport, codes: &[&str], error: &str, when: &str) 
     if report.has_warning(codes) { when.to_owned() } else { format!("{error} ({when})") }
 }
 
-fn write_prune_card(html: &mut Html, report: &StatusReport) {
+fn prune_card(report: &StatusReport) -> Html {
+    const TITLE: &str = "Prune by this agent";
     let Some(prune) = &report.last_prune else {
-        return write_card(html, "Prune by this agent", "", "–", "none since the agent started");
+        return card(TITLE, "", "–", "none since the agent started");
     };
+
     let when = relative(prune.at, report.at);
     if let Some(error) = &prune.error {
         let detail = error_detail(report, &["prune.failed", "store.failed"], error, &when);
-        return write_card(html, "Prune by this agent", "bad", "Failed", &detail);
+        return card(TITLE, "bad", "Failed", &detail);
     }
 
-    let value = format!("{} deleted", prune.deleted);
     let mut detail = format!("{} kept, {when}", prune.kept);
     if prune.withheld > 0 {
         detail = format!("{detail}; objects that could not be deleted: {}", prune.withheld);
     }
-    write_card(html, "Prune by this agent", "", &value, &detail);
+    card(TITLE, "", &format!("{} deleted", prune.deleted), &detail)
 }
 
-fn write_quota_card(html: &mut Html, report: &StatusReport) {
-    let Some(quota) = &report.quota else {
-        return write_card(html, "etcd quota", "", "–", "unknown");
-    };
+fn quota_card(report: &StatusReport) -> Html {
+    const TITLE: &str = "etcd quota";
+    let Some(quota) = &report.quota else { return card(TITLE, "", "–", "unknown") };
 
     let value = match quota.seconds_left {
         _ if report.refuses_writes() => "Writes refused".to_owned(),
@@ -249,212 +204,169 @@ fn write_quota_card(html: &mut Html, report: &StatusReport) {
         Some(0) => "Reached".to_owned(),
         Some(left) => format!("{} left", span(left)),
     };
-    let percent_used = quota.size as f64 / quota.quota.max(1) as f64 * 100.0;
-
-    html.push_text_between("<section><h2>etcd quota</h2><b>", value, "</b><p>");
-    html.push_text(format!(
-        "{} of {}, {percent_used:.0}\u{a0}%",
-        format_bytes(quota.size),
-        format_bytes(quota.quota)
-    ));
-
-    html.push_text_between(
-        "</p><meter aria-label=\"quota usage\" max=\"100\" low=\"70\" high=\"85\" optimum=\"0\" \
-         value=\"",
-        format!("{percent_used:.0}"),
-        "\"></meter></section>",
-    );
+    let percent = format!("{:.0}", quota.size as f64 / quota.quota.max(1) as f64 * 100.0);
+    let (size, limit) = (format_bytes(quota.size), format_bytes(quota.quota));
+    html! {
+        section {
+            h2 { (TITLE) }
+            b { (value) }
+            p { (size) " of " (limit) ", " (percent) "\u{a0}%" }
+            meter aria-label="quota usage" max="100" low="70" high="85" optimum="0"
+                value=(percent) {}
+        }
+    }
 }
 
-fn write_members(html: &mut Html, report: &StatusReport) {
-    html.push_markup("<section><h2>Members</h2>");
-    if report.members.is_empty() {
-        html.push_markup("<p class=\"soft\">etcd has not responded yet.</p></section>");
-        return;
-    }
+// The tables.
 
-    html.push_markup(
-        "<div class=\"scroll\"><table><thead><tr><th scope=\"col\">Member</th>\
-         <th scope=\"col\">State</th>",
-    );
-    html.push_markup(
-        "<th scope=\"col\" class=\"wide\">Version</th>\
-         <th scope=\"col\" class=\"num\">Database</th>",
-    );
-    html.push_markup("<th scope=\"col\" class=\"num wide\">Revision</th></tr></thead><tbody>");
-    for member in &report.members {
-        write_member_rows(html, member, report);
+fn members(report: &StatusReport) -> Html {
+    let columns = [
+        ("Member", ""),
+        ("State", ""),
+        ("Version", "wide"),
+        ("Database", "num"),
+        ("Revision", "num wide"),
+    ];
+    let rows = html! { @for member in &report.members { (member_rows(member, report)) } };
+    html! {
+        section {
+            h2 { "Members" }
+            @if report.members.is_empty() {
+                p.soft { "etcd has not responded yet." }
+            } @else {
+                (table(&columns, &rows))
+                @if let Some(time) = report.compared_at {
+                    p.soft { "Last full consistency check: " (relative(time, report.at)) "." }
+                }
+            }
+        }
     }
-    html.push_markup("</tbody></table></div>");
-
-    if let Some(compared_at) = report.compared_at {
-        let when = relative(compared_at, report.at);
-        html.push_text_between("<p class=\"soft\">Last full consistency check: ", when, ".</p>");
-    }
-    html.push_markup("</section>");
 }
 
-fn write_member_rows(html: &mut Html, member: &MemberStatus, report: &StatusReport) {
-    let name = if member.name.is_empty() { "(not started)" } else { &member.name };
-    html.push_text_between("<tr><td>", name, "");
-    if member.own {
-        html.push_markup(" <span class=\"soft\">(local)</span>");
-    }
-    html.push_text_between("<br><span class=\"mono soft\">", member.id, "</span></td><td>");
-    write_member_state(html, member);
-
-    html.push_text_between(
-        "</td><td class=\"wide\">",
-        member.version.as_deref().unwrap_or("–"),
-        "</td>",
-    );
-    html.push_text_between(
-        "<td class=\"num\">",
-        member.db_size.map_or("–".to_owned(), format_bytes),
-        "",
-    );
-    if let Some(used) = member.db_size_in_use {
-        html.push_text_between("<br><span class=\"soft\">", format_bytes(used), " in use</span>");
-    }
-    let revision = member.revision.map_or("–".to_owned(), |revision| revision.to_string());
-    html.push_text_between("</td><td class=\"num wide\">", revision, "</td></tr>");
-
-    // Each error gets its own row, so that it can use the full width of the table.
+fn member_rows(member: &MemberStatus, report: &StatusReport) -> Html {
     let errors =
         member.errors.iter().filter(|error| !is_member_error_reported(report, member, error));
-    for error in errors.take(3) {
-        html.push_text_between(
-            "<tr class=\"more\"><td colspan=\"5\" class=\"soft\">",
-            error,
-            "</td></tr>",
-        );
-    }
-}
-
-fn write_member_state(html: &mut Html, member: &MemberStatus) {
-    if !member.answered {
-        html.push_markup("<span class=\"bad\"><span class=\"tone\">Unreachable</span></span>");
-    } else if member.dissents {
-        html.push_markup("<span class=\"bad\"><span class=\"tone\">Hash mismatch</span></span>");
-    } else if member.leader {
-        html.push_markup("Leader");
-    } else if member.learner {
-        html.push_markup("Learner");
-    } else {
-        html.push_markup("Follower");
-    }
-}
-
-fn write_schedules(html: &mut Html, report: &StatusReport) {
-    html.push_markup("<section><h2>Schedules</h2>");
-    if report.schedules.is_empty() {
-        html.push_markup(
-            "<p class=\"soft\">No schedules are configured. Snapshots are taken on demand \
-             only.</p></section>",
-        );
-        return;
-    }
-
-    html.push_markup("<div class=\"scroll\"><table><thead><tr><th scope=\"col\">Schedule</th>");
-    html.push_markup(
-        "<th scope=\"col\">Next run</th><th scope=\"col\">Last snapshot</th></tr></thead><tbody>",
-    );
-    for schedule in &report.schedules {
-        html.push_text_between("<tr><td>", &schedule.name, "<br><span class=\"mono soft\">");
-        html.push_text_between("", &schedule.cron, "</span></td><td>");
-        match schedule.next {
-            _ if schedule.paused_for_all.is_some() => html.push_markup(
-                "<span class=\"near\"><span class=\"tone\">Paused on all agents</span></span>",
-            ),
-            _ if schedule.paused => {
-                html.push_markup("<span class=\"near\"><span class=\"tone\">Paused</span></span>")
+    html! {
+        tr {
+            td {
+                @if member.name.is_empty() { "(not started)" } @else { (member.name) }
+                @if member.own { " " span.soft { "(local)" } }
+                br; span.mono.soft { (member.id) }
             }
-            None => html.push_markup("never"),
-            Some(next) => {
-                html.push_text_between("", relative(next, report.at), "<br><span class=\"soft\">");
-                html.push_text_between("", next.format("%b %-d %H:%M UTC"), "</span>")
+            td {
+                @if !member.answered { (tone("bad", "Unreachable")) }
+                @else if member.dissents { (tone("bad", "Hash mismatch")) }
+                @else if member.leader { "Leader" }
+                @else if member.learner { "Learner" }
+                @else { "Follower" }
             }
-        };
-        let last = schedule.last.map_or("–".to_owned(), |last| relative(last, report.at));
-        html.push_text_between("</td><td>", last, "</td></tr>");
+            td.wide { (or_dash(member.version.as_ref())) }
+            td.num {
+                (or_dash(member.db_size.map(format_bytes)))
+                @if let Some(used) = member.db_size_in_use {
+                    br; span.soft { (format_bytes(used)) " in use" }
+                }
+            }
+            td.num.wide { (or_dash(member.revision)) }
+        }
+        // Each error gets its own row, so that it can use the full width of the table.
+        @for error in errors.take(MAX_MEMBER_ERRORS) { tr.more { td.soft colspan="5" { (error) } } }
     }
-    html.push_markup("</tbody></table></div></section>");
 }
 
-/// Writes the replication status of each secondary repository.
-fn write_replicas(html: &mut Html, report: &StatusReport) {
-    if report.copies.is_empty() {
-        return;
-    }
-
-    html.push_markup("<section><h2>Replicas</h2><div class=\"scroll\"><table><thead><tr>");
-    html.push_markup("<th scope=\"col\">Repository</th><th scope=\"col\">State</th>");
-    html.push_markup("<th scope=\"col\" class=\"wide\">Newest snapshot</th></tr></thead><tbody>");
-    for replica in &report.copies {
-        html.push_text_between("<tr><td>", &replica.repository, "<br><span class=\"mono soft\">");
-        html.push_text_between("", &replica.url, "</span></td><td>");
-        let (class, label) = replica_class_and_label(replica);
-        html.push_text_between("<span class=\"", class, "\"><span class=\"tone\">");
-        html.push_text_between("", label, "</span></span>");
-        if replica.lag_seconds > 0 {
-            html.push_text_between(
-                "<br><span class=\"soft\">replication lag ",
-                span(replica.lag_seconds),
-                "",
-            );
-            html.push_text_between(" (target ", span(replica.within_seconds), ")</span>");
-        }
-        if replica.missing > 0 {
-            html.push_text_between("<br><span class=\"soft\">", replica.missing, " pending</span>");
-        }
-
-        let newest = replica.newest.map_or("–".to_owned(), |id| relative(id.time(), report.at));
-        html.push_text_between("</td><td class=\"wide\">", newest, "");
-        if let Some(until) = replica.changes_until {
-            let until = relative(until, report.at);
-            html.push_text_between("<br><span class=\"soft\">changes up to ", until, "</span>");
-        }
-        html.push_markup("</td></tr>");
-
-        if let Some(error) =
-            replica.error.as_ref().filter(|_| !is_replica_error_reported(report, replica))
-        {
-            html.push_text_between(
-                "<tr class=\"more\"><td colspan=\"3\" class=\"soft\">",
-                error,
-                "</td></tr>",
-            );
+fn schedules(report: &StatusReport) -> Html {
+    let columns = [("Schedule", ""), ("Next run", ""), ("Last snapshot", "")];
+    let rows = html! { @for schedule in &report.schedules { (schedule_row(schedule, report)) } };
+    html! {
+        section {
+            h2 { "Schedules" }
+            @if report.schedules.is_empty() {
+                p.soft { "No schedules are configured. Snapshots are taken on demand only." }
+            } @else {
+                (table(&columns, &rows))
+            }
         }
     }
-    html.push_markup("</tbody></table></div></section>");
 }
 
-/// Writes the encryption recipients of this agent, and of each agent whose recipients differ.
-fn write_recipients(html: &mut Html, report: &StatusReport) {
-    let Some(recipients) = &report.recipients else { return };
-    html.push_markup("<section><h2>Encryption recipients</h2>");
-    write_recipient_list(html, recipients);
-    for other in &report.other_recipients {
-        html.push_text_between(
-            "<p><span class=\"near\"><span class=\"tone\">Agent ",
-            &other.agent,
-            "",
-        );
-        html.push_markup(" uses different recipients</span></span></p>");
-        write_recipient_list(html, &other.recipients);
+fn schedule_row(schedule: &ScheduleStatus, report: &StatusReport) -> Html {
+    html! {
+        tr {
+            td { (schedule.name) br; span.mono.soft { (schedule.cron) } }
+            td {
+                @if schedule.paused_for_all.is_some() {
+                    (tone("near", "Paused on all agents"))
+                } @else if schedule.paused {
+                    (tone("near", "Paused"))
+                } @else if let Some(next) = schedule.next {
+                    (relative(next, report.at)) br; span.soft { (next.format("%b %-d %H:%M UTC")) }
+                } @else {
+                    "never"
+                }
+            }
+            td { (or_dash(schedule.last.map(|last| relative(last, report.at)))) }
+        }
     }
-    html.push_markup("</section>");
 }
 
-fn write_recipient_list(html: &mut Html, recipients: &[String]) {
-    if recipients.is_empty() {
-        html.push_markup(
-            "<p class=\"bad\"><span class=\"tone\">Not encrypted: anyone with access to the ",
-        );
-        html.push_markup("repository can read all secrets in the cluster</span></p>");
+/// Renders the replication status of each secondary repository.
+fn replicas(report: &StatusReport) -> Html {
+    let columns = [("Repository", ""), ("State", ""), ("Newest snapshot", "wide")];
+    let rows = html! { @for replica in &report.copies { (replica_rows(replica, report)) } };
+    html! { section { h2 { "Replicas" } (table(&columns, &rows)) } }
+}
+
+fn replica_rows(replica: &CopyStatus, report: &StatusReport) -> Html {
+    let (class, label) = replica_class_and_label(replica);
+    let (lag, target) = (span(replica.lag_seconds), span(replica.within_seconds));
+    html! {
+        tr {
+            td { (replica.repository) br; span.mono.soft { (replica.url) } }
+            td {
+                (tone(class, label))
+                @if replica.lag_seconds > 0 {
+                    br; span.soft { "replication lag " (lag) " (target " (target) ")" }
+                }
+                @if replica.missing > 0 { br; span.soft { (replica.missing) " pending" } }
+            }
+            td.wide {
+                (or_dash(replica.newest.map(|id| relative(id.time(), report.at))))
+                @if let Some(until) = replica.changes_until {
+                    br; span.soft { "changes up to " (relative(until, report.at)) }
+                }
+            }
+        }
+        @if let Some(error) = &replica.error {
+            @if !is_replica_error_reported(report, replica) {
+                tr.more { td.soft colspan="3" { (error) } }
+            }
+        }
     }
-    for recipient in recipients {
-        html.push_text_between("<p class=\"mono soft\">", recipient, "</p>");
+}
+
+/// Renders the encryption recipients of this agent, and of each agent whose recipients differ.
+fn recipients(report: &StatusReport, own: &[String]) -> Html {
+    html! {
+        section {
+            h2 { "Encryption recipients" }
+            (recipient_list(own))
+            @for other in &report.other_recipients {
+                p { (tone("near", &format!("Agent {} uses different recipients", other.agent))) }
+                (recipient_list(&other.recipients))
+            }
+        }
+    }
+}
+
+fn recipient_list(recipients: &[String]) -> Html {
+    html! {
+        @if recipients.is_empty() {
+            p.bad { span.tone {
+                "Not encrypted: anyone with access to the repository can read all secrets in the "
+                "cluster"
+            } }
+        }
+        @for recipient in recipients { p.mono.soft { (recipient) } }
     }
 }
 

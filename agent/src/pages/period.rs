@@ -5,9 +5,10 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     AuditEvidence, AuditTotals, DrillDay, DrillEvidence, DrillPeriod, PeriodResult, ReportSignature,
 };
+use maud::{Html, html};
 
-use super::drill::{truncate_text, write_card};
-use super::html::Html;
+use super::drill::{card, truncate_text};
+use super::html::{PageKind, document, or_dash, table};
 use crate::format::{
     drill_warning, moment, period_audits, period_result, period_summary, period_unprotected,
     period_warnings, seconds, span,
@@ -17,21 +18,18 @@ use crate::format::{
 #[must_use]
 pub fn render_period(period: &DrillPeriod) -> String {
     let DrillPeriod { cluster, from, to, .. } = period;
-    let mut html = Html::start_report(format!("Recovery drills · {cluster} · {from} to {to}"));
-    html.push_text_between("<header><h1>Recovery drills · ", cluster, "</h1>");
-    html.push_text_between("<span>", format!("{from} to {to}, in UTC"), "</span></header>");
-
-    write_verdict(&mut html, period);
-    write_figures(&mut html, period);
-    write_calendar(&mut html, &period.days);
-    write_days(&mut html, &period.days);
-    write_audits(&mut html, &period.audits);
-    write_method(&mut html, period);
-
-    html.push_text_between("<footer><span class=\"mono\">", &period.repository, "</span>");
-    html.push_text_between("<span>page generated ", moment(period.at), "</span></footer>");
-    html.push_markup("</main></body></html>");
-    html.finish()
+    let heading = format!("Recovery drills · {cluster}");
+    let body = html! {
+        header { h1 { (heading) } span { (from) " to " (to) ", in UTC" } }
+        (verdict(period))
+        (figures(period))
+        (calendar(&period.days))
+        (drills(&period.days))
+        (audits(&period.audits))
+        (method(period))
+        footer { span.mono { (period.repository) } span { "page generated " (moment(period.at)) } }
+    };
+    document(&PageKind::Report, &format!("{heading} · {from} to {to}"), &body)
 }
 
 /// The presentation of a result, which never depends on color alone.
@@ -63,40 +61,39 @@ const fn style_of(result: PeriodResult) -> ResultStyle {
     ResultStyle { class, symbol, meaning }
 }
 
-/// Writes the overall result, followed by everything that needs attention.
-fn write_verdict(html: &mut Html, period: &DrillPeriod) {
+/// Renders the overall result, followed by everything that needs attention.
+fn verdict(period: &DrillPeriod) -> Html {
     let (class, label) = match period.result {
         PeriodResult::Failed => ("bad", "Bad backup found"),
         result if result.is_success() => (style_of(result).class, period_result(result)),
         _ => ("near", "Incomplete evidence"),
     };
-    html.push_text_between("<section class=\"head ", class, "\"><span class=\"pill\">");
-    html.push_text_between("", label, "</span>");
-    html.push_text_between("<p class=\"verdict\">", period_summary(period), "</p><dl>");
-
-    for (result, title) in [
+    let doubts = [
         (PeriodResult::Failed, "Days with a bad backup"),
         (PeriodResult::Unknown, "Days with an unreadable or untrusted report"),
         (PeriodResult::NoDrill, "Days without a drill"),
         (PeriodResult::NotTested, "Days on which no drill verified a restore"),
-    ] {
-        let days = list_days(&period.days, result);
-        if !days.is_empty() {
-            html.push_text_between("<dt>", title, "</dt>").push_text_between("<dd>", days, "</dd>");
-        }
-    }
-    html.push_markup("<dt>Longest time without protection</dt>");
-    html.push_text_between("<dd>", period_unprotected(period), "</dd>");
-
+    ];
     let warnings = period_warnings(period);
-    if !warnings.is_empty() {
-        html.push_markup("<dt>Warnings of the drills</dt><dd>");
-        for warning in warnings {
-            html.push_text_between("<p>", truncate_text(&warning), "</p>");
+
+    html! {
+        section.head.(class) {
+            span.pill { (label) }
+            p.verdict { (period_summary(period)) }
+            dl {
+                @for (result, title) in doubts {
+                    @let days = list_days(&period.days, result);
+                    @if !days.is_empty() { dt { (title) } dd { (days) } }
+                }
+                dt { "Longest time without protection" } dd { (period_unprotected(period)) }
+                @if !warnings.is_empty() {
+                    dt { "Warnings of the drills" }
+                    dd { @for warning in warnings { p { (truncate_text(&warning)) } } }
+                }
+                dt { "Audits" } dd { (period_audits(period)) }
+            }
         }
-        html.push_markup("</dd>");
     }
-    html.push_text_between("<dt>Audits</dt><dd>", period_audits(period), "</dd></dl></section>");
 }
 
 /// Lists the days that have `result`, with consecutive days as a range.
@@ -114,64 +111,62 @@ fn list_days(days: &[DrillDay], result: PeriodResult) -> String {
     ranges.join(", ")
 }
 
-fn write_figures(html: &mut Html, period: &DrillPeriod) {
+fn figures(period: &DrillPeriod) -> Html {
     let longest = period.days.iter().filter_map(|day| day.recovery_seconds).reduce(f64::max);
     let unprotected = period.longest_unprotected().map(|time| span(time.seconds()));
     let without_drill = period.days.iter().filter(|day| day.result == PeriodResult::NoDrill);
     let drills = format!("{} in the period", counted(period.drills().count(), "drill report"));
     let (valid, reports) = period.count_signatures();
 
-    html.push_markup("<div class=\"cards\">");
-    write_card(html, "Recovery time", &or_dash(longest.map(seconds)), "the longest of any drill");
-    let detail = "the longest time for which the repository shows no backup";
-    write_card(html, "Without protection", &or_dash(unprotected), detail);
-    write_card(html, "Days without a drill", &without_drill.count().to_string(), &drills);
-    write_card(
-        html,
-        "Valid signatures",
-        &format!("{valid} of {reports}"),
-        "drill and audit reports",
-    );
-    html.push_markup("</div>");
+    let no_backup = "the longest time for which the repository shows no backup";
+    html! {
+        div.cards {
+            (card("Recovery time", &or_dash(longest.map(seconds)), "the longest of any drill"))
+            (card("Without protection", &or_dash(unprotected), no_backup))
+            (card("Days without a drill", &without_drill.count().to_string(), &drills))
+            (card("Valid signatures", &format!("{valid} of {reports}"), "drill and audit reports"))
+        }
+    }
 }
 
-/// Writes one row for each month, with one cell for each day.
-fn write_calendar(html: &mut Html, days: &[DrillDay]) {
-    html.push_markup("<section><h2>Calendar</h2><div class=\"scroll\"><table class=\"calendar\">");
-    html.push_markup("<thead><tr><td></td>");
-    for number in 1..=31 {
-        html.push_text_between("<th scope=\"col\">", number, "</th>");
-    }
-    html.push_markup("</tr></thead><tbody>");
-
-    for month in days.chunk_by(|a, b| a.date.month() == b.date.month()) {
-        let Some(first) = month.first() else { continue };
-        html.push_text_between("<tr><th scope=\"row\">", first.date.format("%b %Y"), "</th>");
-        for _ in 1..first.date.day() {
-            html.push_markup("<td></td>");
+/// Renders one row for each month, with one cell for each day.
+fn calendar(days: &[DrillDay]) -> Html {
+    html! {
+        section {
+            h2 { "Calendar" }
+            div.scroll { table.calendar {
+                thead { tr { td {} @for number in 1..=31 { th scope="col" { (number) } } } }
+                tbody {
+                    @for month in days.chunk_by(|a, b| a.date.month() == b.date.month()) {
+                        (month_row(month))
+                    }
+                }
+            } }
+            p.key {
+                @for result in distinct_results(days) {
+                    span { (symbol(result)) (period_result(result)) }
+                }
+            }
         }
-        for day in month {
-            let title = format!("{}: {}", day.date, period_result(day.result));
-            html.push_text_between("<td title=\"", title, "\">");
-            write_symbol(html, day.result);
-            html.push_markup("</td>");
-        }
-        html.push_markup("</tr>");
     }
-
-    html.push_markup("</tbody></table></div><p class=\"key\">");
-    for result in distinct_results(days) {
-        html.push_markup("<span>");
-        write_symbol(html, result);
-        html.push_text_between("", period_result(result), "</span>");
-    }
-    html.push_markup("</p></section>");
 }
 
-fn write_symbol(html: &mut Html, result: PeriodResult) {
+fn month_row(month: &[DrillDay]) -> Html {
+    let Some(first) = month.first() else { return Html::default() };
+    html! {
+        tr {
+            th scope="row" { (first.date.format("%b %Y")) }
+            @for _ in 1..first.date.day() { td {} }
+            @for day in month {
+                td title={ (day.date) ": " (period_result(day.result)) } { (symbol(day.result)) }
+            }
+        }
+    }
+}
+
+fn symbol(result: PeriodResult) -> Html {
     let ResultStyle { class, symbol, .. } = style_of(result);
-    html.push_text_between("<span class=\"day ", class, "\">");
-    html.push_text_between("", symbol, "</span>");
+    html! { span.day.(class) { (symbol) } }
 }
 
 fn distinct_results(days: &[DrillDay]) -> Vec<PeriodResult> {
@@ -181,33 +176,33 @@ fn distinct_results(days: &[DrillDay]) -> Vec<PeriodResult> {
     results
 }
 
-fn write_days(html: &mut Html, days: &[DrillDay]) {
-    html.push_markup(
-        "<section><h2>Drills</h2><div class=\"scroll\"><table><thead><tr>\
-         <th scope=\"col\">Day</th><th scope=\"col\">Result</th>\
-         <th scope=\"col\" class=\"num\">Recovery time</th>\
-         <th scope=\"col\" class=\"num\">Age of the backup</th>\
-         <th scope=\"col\" class=\"num\">Without protection</th>\
-         <th scope=\"col\">Report and signature</th></tr></thead><tbody>",
-    );
-    for day in days {
-        html.push_text_between("<tr><td class=\"date\">", day.date, "</td>");
-        write_result_cell(html, day.result);
-        let age = day.data_loss_seconds.map(span);
-        let unprotected = day.unprotected.map(|time| span(time.seconds()));
-        for figure in [day.recovery_seconds.map(seconds), age, unprotected] {
-            html.push_text_between("<td class=\"num\">", or_dash(figure), "</td>");
-        }
-        html.push_markup("<td>");
-        for drill in &day.drills {
-            write_report(html, drill.drill, drill.signature, explain_drill(drill));
-            for warning in &drill.warnings {
-                write_detail(html, &drill_warning(warning));
+fn drills(days: &[DrillDay]) -> Html {
+    let columns = [
+        ("Day", ""),
+        ("Result", ""),
+        ("Recovery time", "num"),
+        ("Age of the backup", "num"),
+        ("Without protection", "num"),
+        ("Report and signature", ""),
+    ];
+    let rows = html! {
+        @for day in days {
+            tr {
+                td.date { (day.date) }
+                (result_cell(day.result))
+                td.num { (or_dash(day.recovery_seconds.map(seconds))) }
+                td.num { (or_dash(day.data_loss_seconds.map(span))) }
+                td.num { (or_dash(day.unprotected.map(|time| span(time.seconds())))) }
+                td {
+                    @for drill in &day.drills {
+                        (signed_report(drill.drill, drill.signature, explain_drill(drill)))
+                        @for warning in &drill.warnings { (explanation(&drill_warning(warning))) }
+                    }
+                }
             }
         }
-        html.push_markup("</td></tr>");
-    }
-    html.push_markup("</tbody></table></div></section>");
+    };
+    html! { section { h2 { "Drills" } (table(&columns, &rows)) } }
 }
 
 /// Returns the reason why a drill did not simply pass, unless its warnings are that reason.
@@ -220,34 +215,33 @@ fn explain_drill(drill: &DrillEvidence) -> Option<&str> {
     }
 }
 
-fn write_audits(html: &mut Html, audits: &[AuditEvidence]) {
-    html.push_markup("<section><h2>Audits</h2>");
-    if audits.is_empty() {
-        html.push_markup("<p>The repository has no audit report for this period.</p></section>");
-        return;
+fn audits(audits: &[AuditEvidence]) -> Html {
+    let columns = ["Started", "Result", "Level", "Snapshots", "Report and signature"];
+    let rows = html! { @for audit in audits { (audit_row(audit)) } };
+    html! {
+        section {
+            h2 { "Audits" }
+            @if audits.is_empty() {
+                p { "The repository has no audit report for this period." }
+            } @else {
+                (table(&columns.map(|title| (title, "")), &rows))
+            }
+        }
     }
+}
 
-    html.push_markup(
-        "<div class=\"scroll\"><table><thead><tr><th scope=\"col\">Started</th>\
-         <th scope=\"col\">Result</th><th scope=\"col\">Level</th>\
-         <th scope=\"col\">Snapshots</th><th scope=\"col\">Report and signature</th>\
-         </tr></thead><tbody>",
-    );
-    for AuditEvidence { audit, result, signature, report, problem } in audits {
-        html.push_text_between("<tr><td class=\"date\">", audit.time().date_naive(), "</td>");
-        write_result_cell(html, *result);
-        let level = report.as_ref().map(|report| report.level.to_string());
-        let totals = report.as_ref().map(|report| describe_totals(&report.totals));
-        html.push_text_between("<td>", or_dash(level), "</td>");
-        html.push_text_between("<td>", or_dash(totals), "</td><td>");
-
-        let is_unfinished = *result == PeriodResult::NotTested;
-        let detail =
-            if is_unfinished { Some("The audit did not finish.") } else { problem.as_deref() };
-        write_report(html, audit, *signature, detail);
-        html.push_markup("</td></tr>");
+fn audit_row(AuditEvidence { audit, result, signature, report, problem }: &AuditEvidence) -> Html {
+    let is_unfinished = *result == PeriodResult::NotTested;
+    let detail = if is_unfinished { Some("The audit did not finish.") } else { problem.as_deref() };
+    html! {
+        tr {
+            td.date { (audit.time().date_naive()) }
+            (result_cell(*result))
+            td { (or_dash(report.as_ref().map(|report| report.level))) }
+            td { (or_dash(report.as_ref().map(|report| describe_totals(&report.totals)))) }
+            td { (signed_report(audit, *signature, detail)) }
+        }
     }
-    html.push_markup("</tbody></table></div></section>");
 }
 
 fn describe_totals(AuditTotals { chosen, good, damaged, .. }: &AuditTotals) -> String {
@@ -257,62 +251,63 @@ fn describe_totals(AuditTotals { chosen, good, damaged, .. }: &AuditTotals) -> S
     }
 }
 
-fn write_result_cell(html: &mut Html, result: PeriodResult) {
-    html.push_text_between("<td class=\"", style_of(result).class, "\"><span class=\"tone\">");
-    html.push_text_between("", period_result(result), "</span></td>");
+fn result_cell(result: PeriodResult) -> Html {
+    html! { td class=(style_of(result).class) { span.tone { (period_result(result)) } } }
 }
 
-/// Writes the ID of a report, the state of its signature and an explanation.
-fn write_report(
-    html: &mut Html,
+/// Renders the ID of a report, the state of its signature and an explanation.
+fn signed_report(
     id: impl std::fmt::Display,
     signature: ReportSignature,
     detail: Option<&str>,
-) {
+) -> Html {
     let (class, label) = match signature {
         ReportSignature::Valid => ("good", "valid"),
         ReportSignature::Invalid => ("bad", "invalid"),
         ReportSignature::Unsigned => ("near", "not signed"),
         ReportSignature::NotChecked => ("near", "not checked"),
     };
-    html.push_text_between("<p><span class=\"mono soft\">", id, "</span> ");
-    html.push_text_between("<span class=\"pill ", class, "\">");
-    html.push_text_between("", label, "</span></p>");
-    if let Some(detail) = detail {
-        write_detail(html, detail);
+    html! {
+        p { span.mono.soft { (id) } " " span.pill.(class) { (label) } }
+        @if let Some(detail) = detail { (explanation(detail)) }
     }
 }
 
-fn write_detail(html: &mut Html, detail: &str) {
-    html.push_text_between("<p class=\"soft why\">", truncate_text(detail), "</p>");
+fn explanation(detail: &str) -> Html {
+    html! { p.soft.why { (truncate_text(detail)) } }
 }
 
-/// Writes the terms, the keys and the limits of the evidence.
-fn write_method(html: &mut Html, period: &DrillPeriod) {
-    html.push_markup(
-        "<section><h2>Method</h2><p>A drill restores a backup into a temporary etcd, and compares \
-         the result with what was saved. Its recovery time ends when that etcd is healthy. The \
-         age of the backup is that at the start of the drill. A day with several drills shows \
-         the worst values. An audit checks the stored backups without restoring them.</p>\
-         <p class=\"note\">A time without protection lies between two backups: snapshots, \
-         including pruned ones, archived changes, and the points that drills restored. It is an \
-         upper bound on the potential data loss, because an idle cluster and expired changes \
-         leave no evidence. It does not affect the results.</p>\
-         <p class=\"note\">This page is not signed. It covers the reports that were in the \
-         repository when it was generated, and cannot show that a report was deleted.</p><dl>",
-    );
-    for (label, keys) in [("drill", &period.drill_keys), ("audit", &period.audit_keys)] {
-        let keys = if keys.is_empty() { "none".to_owned() } else { keys.join(", ") };
-        html.push_text_between("<dt>Public keys for ", label, " reports</dt>");
-        html.push_text_between("<dd>", keys, "</dd>");
+/// Renders the terms, the keys and the limits of the evidence.
+fn method(period: &DrillPeriod) -> Html {
+    html! {
+        section {
+            h2 { "Method" }
+            p {
+                "A drill restores a backup into a temporary etcd, and compares the result with \
+                 what was saved. Its recovery time ends when that etcd is healthy. The age of the \
+                 backup is that at the start of the drill. A day with several drills shows the \
+                 worst values. An audit checks the stored backups without restoring them."
+            }
+            p.note {
+                "A time without protection lies between two backups: snapshots, including pruned \
+                 ones, archived changes, and the points that drills restored. It is an upper \
+                 bound on the potential data loss, because an idle cluster and expired changes \
+                 leave no evidence. It does not affect the results."
+            }
+            p.note {
+                "This page is not signed. It covers the reports that were in the repository when \
+                 it was generated, and cannot show that a report was deleted."
+            }
+            dl {
+                @for (kind, keys) in [("drill", &period.drill_keys), ("audit", &period.audit_keys)]
+                {
+                    dt { "Public keys for " (kind) " reports" }
+                    dd { @if keys.is_empty() { "none" } @else { (keys.join(", ")) } }
+                }
+                @for result in distinct_results(&period.days) {
+                    dt { (period_result(result)) } dd { (style_of(result).meaning) }
+                }
+            }
+        }
     }
-    for result in distinct_results(&period.days) {
-        html.push_text_between("<dt>", period_result(result), "</dt>");
-        html.push_text_between("<dd>", style_of(result).meaning, "</dd>");
-    }
-    html.push_markup("</dl></section>");
-}
-
-fn or_dash(text: Option<String>) -> String {
-    text.unwrap_or_else(|| "–".to_owned())
 }

@@ -45,7 +45,7 @@ fn clock_skew_raises_one_warning_and_snapshots_continue() {
     assert_eq!(warnings.len(), 1, "one cause, one item: {status}");
     assert!(warnings[0]["code"] == "clock.skew" && warnings[0]["urgent"] == true, "{status}");
     let skew_message = wording_with("status.clock-ahead", &[&"120 min"]);
-    let page = agent.http_get("/").1.replace("&#39;", "'").replace("&#x27;", "'");
+    let page = agent.http_get("/").1;
     assert!(page.contains(&skew_message) && page.contains("NTP"), "{page}");
 
     let metrics = agent.http_get("/metrics").1;
