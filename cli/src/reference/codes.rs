@@ -64,12 +64,12 @@ fn agent_warnings() -> String {
 }
 
 fn drill_checks() -> String {
-    let constants = read_constants(&["operations/src/drill/names.rs"]);
+    let constants = read_constants(&["crates/recovery/src/drill/names.rs"]);
     table(&["Meaning"], constants.iter().map(|it| row(&it.code, &[it.meaning()])))
 }
 
 fn audit_findings() -> String {
-    let constants = read_constants(&["operations/src/audit/kinds.rs", "operations/src/verify.rs"]);
+    let constants = read_constants(&["crates/upkeep/src/audit/kinds.rs", "crates/backup/src/verify.rs"]);
     let rows = kinds::ALL.iter().map(|kind| {
         let constant = constants.iter().find(|it| it.code == kind.code).expect(kind.code);
         row(kind.code, &[&name(&kind.severity), constant.meaning()])

@@ -32,8 +32,8 @@ const KUBE_FILES: &[&str] = &[
     "scripts/copy-libraries",
     "scripts/kube-packages",
     "tests/etcd/3.6",
-    "operations/src/platform*",
-    "operations/src/recover/host*",
+    "crates/platform/src*",
+    "crates/host/src/recover/host*",
 ];
 const SYSTEMD_FILES: &[&str] = &[
     "tests/hosts.sh",
@@ -42,8 +42,8 @@ const SYSTEMD_FILES: &[&str] = &[
     "scripts/copy-libraries",
     "scripts/dist-deb",
     "scripts/dist-root",
-    "operations/src/platform*",
-    "operations/src/recover/host*",
+    "crates/platform/src*",
+    "crates/host/src/recover/host*",
 ];
 
 /// Filters for the tests of `test_each_version!`, and for those that loop over the versions.

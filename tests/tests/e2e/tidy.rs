@@ -353,9 +353,9 @@ fn costly_request_findings(path: &str, text: &str) -> Vec<String> {
         "writing/member_hashes.rs",
         "writing/timeline_join.rs",
         "commands/demo/",
-        "operations/src/doctor/",
-        "operations/src/drill/",
-        "operations/src/recover/",
+        "crates/upkeep/src/doctor/",
+        "crates/recovery/src/drill/",
+        "crates/host/src/recover/",
     ];
     let rules: [(&str, &[&str], &str); 3] = [
         (".watch_all(", &["save/watch_gate.rs"], "WatchGate"),

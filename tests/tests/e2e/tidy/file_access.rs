@@ -74,7 +74,7 @@ fn schemas_and_sha256_do_no_io() {
 
 #[test]
 fn archive_graph_does_no_io() {
-    let sources = read_files("operations/src/archive/graph", ".rs");
+    let sources = read_files("crates/backup/src/archive/graph", ".rs");
     assert!(sources.len() > 10, "the sources were not found");
     assert_no_findings(apply_rule(sources, |path, text| {
         name_findings(path, text, &["async", "fs", "Repository", "BackupCacheLoader"])
@@ -97,7 +97,7 @@ fn only_the_platform_module_names_a_platform() {
 
 #[test]
 fn recover_names_no_platform() {
-    let mut sources = read_files("operations/src/recover", ".rs");
+    let mut sources = read_files("crates/host/src/recover", ".rs");
     sources.retain(|(path, _)| !path.contains("tests"));
     let findings = |path: &str, text: &str| -> Vec<String> {
         let names = ["kubeadm", "k3s", "rke2", "systemd", "systemctl", "journalctl", "static pod"];

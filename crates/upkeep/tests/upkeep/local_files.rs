@@ -12,7 +12,7 @@ use serde_json::Value;
 
 type RoundTrip = fn(&Value) -> serde_json::Result<Value>;
 
-const FIXTURES: &str = "../tests/repositories/local-files";
+const FIXTURES: &str = "../../tests/repositories/local-files";
 
 /// The round-trip function for each fixture, by file name prefix.
 const READERS: [(&str, RoundTrip); 6] = [

@@ -91,8 +91,8 @@ mod tests {
 
     #[test]
     fn only_a_configuration_without_agent_settings_has_a_task() {
-        let drill = include_str!("../../../examples/config/drill.yaml");
-        let prune = include_str!("../../../examples/config/prune.yaml");
+        let drill = include_str!("../../../../examples/config/drill.yaml");
+        let prune = include_str!("../../../../examples/config/prune.yaml");
         let cases = [
             (drill, "", Some(UpkeepTask::Drill)),
             (drill, "stream: {enabled: true}", None),

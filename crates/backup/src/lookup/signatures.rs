@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn manifest_is_the_same_with_and_without_its_secret() {
         let stored = include_bytes!(concat!(
-            "../../../tests/repositories/78a751fe/repository/prod/manifests/",
+            "../../../../tests/repositories/78a751fe/repository/prod/manifests/",
             "20270102T141722Z-r00000000000000000002-6210a90a.json"
         ));
         let mut decrypted = Manifest::from_json(stored).unwrap();

@@ -171,7 +171,7 @@ mod tests {
 
     use super::*;
 
-    const SNAPSHOT: &str = "../restore-engine/tests/data/history-3.5.30.db";
+    const SNAPSHOT: &str = "../../restore-engine/tests/data/history-3.5.30.db";
 
     /// Writes `items` to `path`, and returns the result and whether the file exists.
     fn write_items(items: Vec<ChunkOrEnd>, path: &Path) -> (Result<u64, Error>, bool) {

@@ -709,7 +709,7 @@ mod tests {
 
     #[tokio::test]
     async fn arriving_file_is_read_only_to_explain_a_corrupt_structure() {
-        let intact = include_bytes!("../../restore-engine/tests/data/history-3.5.30.db");
+        let intact = include_bytes!("../../../restore-engine/tests/data/history-3.5.30.db");
         let mut corrupt = intact.to_vec();
         let end = intact.len() - Sha256Digest::LEN;
         corrupt[2 * 4096..end].fill(0);

@@ -10,7 +10,7 @@ mod local_files;
 mod points;
 mod rotation;
 mod segments;
-#[path = "../../../crates/repository/tests/repository/support/mod.rs"]
+#[path = "../../../repository/tests/repository/support/mod.rs"]
 mod support;
 mod upkeep;
 mod verify;

@@ -11,7 +11,7 @@ use object_store::memory::InMemory;
 
 use crate::support::{AgeKeys, save, test_seal_options};
 
-const SNAPSHOT: &[u8] = include_bytes!("../../../restore-engine/tests/data/busy-3.5.30.db");
+const SNAPSHOT: &[u8] = include_bytes!("../../../../restore-engine/tests/data/busy-3.5.30.db");
 
 /// A progress reporter that counts the passes over the snapshot data.
 #[derive(Default)]

@@ -20,7 +20,7 @@ const PROGRAM_PATHS: [&str; 2] = ["/usr/local/bin/etcdr", "/opt/bin/etcdr"];
 
 macro_rules! units {
     ($($name:literal),*) => {
-        &[$(($name, include_str!(concat!("../../../examples/systemd/", $name)))),*]
+        &[$(($name, include_str!(concat!("../../../../examples/systemd/", $name)))),*]
     };
 }
 /// The units that the packages contain too.

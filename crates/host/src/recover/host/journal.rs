@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn every_field_of_an_earlier_journal_survives_a_round_trip() {
-        let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/repositories/local-files");
+        let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/repositories/local-files");
         let mut count = 0;
 
         for entry in fs::read_dir(fixtures).unwrap() {
