@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api::admin_server::{AdminServer, SERVICE_NAME};
-use etcdr_operations::Clock;
 use etcdr_schemas::diagnose::describe_error;
 use etcdr_schemas::pb::ADMIN_DESCRIPTOR;
 use etcdr_schemas::pb::admin::SaveProgress;
 use etcdr_schemas::{Diagnose, Progress, SnapshotId};
+use etcdr_setup::Clock;
 use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tonic::transport::Server;

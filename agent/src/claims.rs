@@ -12,18 +12,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use chrono::{DateTime, SubsecRound as _, TimeDelta, Utc};
-use etcdr_operations::save::Gate;
+use etcdr_backup::save::Gate;
 use etcdr_repository::{Claim, Lineage, Repository, Slot, StoreFault};
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{Behavior, MemberId, SnapshotId};
+use etcdr_upkeep::maintenance::{MemberState, ObservedMember};
 use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::Error;
 use crate::event::ClaimOutcome;
-use etcdr_operations::maintenance::{MemberState, ObservedMember};
 
 /// The identity that this agent writes into its lock records.
 #[derive(Debug, Clone)]
@@ -74,7 +74,7 @@ pub(crate) async fn acquire_run_lock<'a>(
     slot: Slot,
     identity: &'a AgentIdentity,
     parameters: LockParameters,
-    clock: &'a etcdr_operations::Clock,
+    clock: &'a etcdr_setup::Clock,
     mut on_other_holder: impl FnMut(&ClaimRecord),
 ) -> Result<LockAcquisition<'a>, Error> {
     let mut held = HeldRunLock::new(repository, slot, identity, parameters, clock);
@@ -148,7 +148,7 @@ pub(crate) async fn acquire_unscheduled_lock<'a>(
     slot: Slot,
     identity: &'a AgentIdentity,
     parameters: LockParameters,
-    clock: &'a etcdr_operations::Clock,
+    clock: &'a etcdr_setup::Clock,
 ) -> Result<HeldRunLock<'a>, Error> {
     // Object keys store the time in whole seconds.
     let slot = Slot { tick: slot.tick.trunc_subsecs(0), ..slot };
@@ -170,7 +170,7 @@ pub(crate) struct HeldRunLock<'a> {
     slot: Slot,
     identity: &'a AgentIdentity,
     parameters: LockParameters,
-    clock: &'a etcdr_operations::Clock,
+    clock: &'a etcdr_setup::Clock,
     state: Mutex<HeldLockState>,
     /// Whether the lock expired because the storage backend did not respond.
     is_expired: AtomicBool,
@@ -182,7 +182,7 @@ impl<'a> HeldRunLock<'a> {
         slot: Slot,
         identity: &'a AgentIdentity,
         parameters: LockParameters,
-        clock: &'a etcdr_operations::Clock,
+        clock: &'a etcdr_setup::Clock,
     ) -> Self {
         let state = Mutex::default();
         let is_expired = AtomicBool::new(false);
@@ -508,8 +508,8 @@ pub(crate) fn agent_rank(
 
 #[cfg(test)]
 mod order_tests {
-    use etcdr_operations::maintenance::ProbeError;
     use etcdr_schemas::Revision;
+    use etcdr_upkeep::maintenance::ProbeError;
 
     use super::*;
 

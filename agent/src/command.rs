@@ -5,10 +5,10 @@ use std::sync::Arc;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::Level;
 use etcdr_schemas::{Notice, Progress, SnapshotId};
+use etcdr_upkeep::maintenance::Round;
 use tokio::sync::oneshot;
 
 use crate::Error;
-use etcdr_operations::maintenance::Round;
 
 /// The channel on which the agent sends the result of a [`Command`].
 pub type Reply<T> = oneshot::Sender<Result<T, Error>>;

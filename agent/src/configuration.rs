@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::support::schedule;
 use etcdr_schemas::config::{Config, Problem};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::schedule;
 
 /// Validates `config` without contacting etcd or the storage backend. `variables` holds the
 /// environment variables for the storage backend.

@@ -3,16 +3,28 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::OperationKind;
+use etcdr_backup::Error as BackupError;
+use etcdr_recovery::Error as RecoveryError;
 use etcdr_repository::StoreFault;
 use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, ExitCode, Message, Subcommand, message};
+use etcdr_setup::{Error as SetupError, OperationError as _, OperationKind};
+use etcdr_upkeep::Error as UpkeepError;
 
 /// An error that prevents or aborts one of the agent's tasks.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// An operation, such as a save or a verification, failed.
+    /// A library failed, or the configuration or a local file cannot be used.
     #[error(transparent)]
-    Operation(#[from] etcdr_operations::Error),
+    Setup(#[from] SetupError),
+    /// A backup cannot be written, found or read.
+    #[error(transparent)]
+    Backup(BackupError),
+    /// A prune, a copy or a maintenance task failed.
+    #[error(transparent)]
+    Upkeep(UpkeepError),
+    /// A step of the supervisor failed.
+    #[error(transparent)]
+    Recovery(RecoveryError),
     /// The admin API cannot be served.
     #[error(transparent)]
     Admin(#[from] crate::admin::Error),
@@ -87,8 +99,8 @@ impl Error {
     /// Returns the kind of storage failure, or `None` if the storage backend is not the cause.
     pub(crate) const fn storage_failure_kind(&self) -> Option<StoreFault> {
         match self {
-            Self::Operation(etcdr_operations::Error::Repository(error)) => error.store_fault(),
-            Self::Operation(etcdr_operations::Error::CommitUnsure { .. })
+            Self::Setup(SetupError::Repository(error)) => error.store_fault(),
+            Self::Backup(BackupError::CommitUnsure { .. })
             | Self::ClaimLost { unanswered: true, .. }
             | Self::ClaimUnsure { .. }
             | Self::PauseUnsure { .. } => Some(StoreFault::Unanswered),
@@ -105,9 +117,9 @@ impl Error {
     /// Returns advice that refers to the configuration, because the agent has no `--repository`
     /// flag.
     pub(crate) fn configuration_advice(&self) -> Message {
-        use etcdr_operations::Error::Repository;
+        use SetupError::Repository;
         match self {
-            Self::Operation(Repository(etcdr_repository::Error::RepositoryMissing { .. })) => {
+            Self::Setup(Repository(etcdr_repository::Error::RepositoryMissing { .. })) => {
                 message![
                     "Check that repository.url is correct and that the repository's disk is \
                      mounted. If the repository has never existed, create it with ",
@@ -121,20 +133,45 @@ impl Error {
 
     /// Returns `true` if the storage backend rejected a write.
     pub(crate) fn is_refused_write(&self) -> bool {
-        use etcdr_operations::Error::Repository;
-        matches!(self, Self::Operation(Repository(error)) if error.is_refused_write())
+        use SetupError::Repository;
+        matches!(self, Self::Setup(Repository(error)) if error.is_refused_write())
     }
 }
 
-impl From<etcdr_node::Error> for Error {
-    fn from(error: etcdr_node::Error) -> Self {
-        Self::Operation(error.into())
+etcdr_setup::wraps_setup_error!(Error);
+
+impl From<etcdr_platform::Error> for Error {
+    fn from(error: etcdr_platform::Error) -> Self {
+        BackupError::from(error).into()
     }
 }
 
-impl From<etcdr_repository::Error> for Error {
-    fn from(error: etcdr_repository::Error) -> Self {
-        Self::Operation(error.into())
+impl From<BackupError> for Error {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Setup(error) => Self::Setup(error),
+            error => Self::Backup(error),
+        }
+    }
+}
+
+impl From<UpkeepError> for Error {
+    fn from(error: UpkeepError) -> Self {
+        match error {
+            UpkeepError::Setup(error) => Self::Setup(error),
+            UpkeepError::Backup(error) => Self::Backup(error),
+            error => Self::Upkeep(error),
+        }
+    }
+}
+
+impl From<RecoveryError> for Error {
+    fn from(error: RecoveryError) -> Self {
+        match error {
+            RecoveryError::Setup(error) => Self::Setup(error),
+            RecoveryError::Backup(error) => Self::Backup(error),
+            error => Self::Recovery(error),
+        }
     }
 }
 
@@ -142,7 +179,10 @@ impl Diagnose for Error {
     fn diagnosis(&self) -> Diagnosis {
         const NOTHING_MODIFIED_NOTE: &str = "No etcd keys or existing snapshots were modified.";
         match self {
-            Self::Operation(error) => error.diagnosis_after(OperationKind::Save),
+            Self::Setup(error) => error.diagnosis_after(OperationKind::Save),
+            Self::Backup(error) => error.diagnosis(),
+            Self::Upkeep(error) => error.diagnosis(),
+            Self::Recovery(error) => error.diagnosis(),
             Self::Admin(error) => error.diagnosis(),
             Self::ClaimLost { .. } => Diagnosis::permanent(
                 ExitCode::Claimed,

@@ -8,11 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
-use etcdr_operations::maintenance::ObservedMember;
-use etcdr_operations::reports::drills::StoredDrills;
-use etcdr_operations::save::Stages;
-use etcdr_operations::setup::key_pairs::KeyFault;
+use etcdr_backup::archive::{ArchiveProgress, ArchivedTimes};
+use etcdr_backup::reports::drills::StoredDrills;
+use etcdr_backup::save::Stages;
 use etcdr_repository::{
     Candidate, Clusters, DeletedSnapshot, ImageBytes, SnapshotStates, StoreWait,
 };
@@ -23,6 +21,8 @@ use etcdr_schemas::report::{CertificateStatus, Level, PruneReport, VerifyVerdict
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{ClusterId, MemberId, Message, Notice, Quorum, Revision, SnapshotId};
+use etcdr_setup::key_pairs::KeyFault;
+use etcdr_upkeep::maintenance::ObservedMember;
 
 /// An event emitted by the agent's main loop or one of its tasks.
 #[derive(Debug, Clone)]
@@ -290,7 +290,7 @@ impl FailureCause {
     #[must_use]
     pub const fn from_error(error: &crate::Error) -> Self {
         match error {
-            crate::Error::Operation(etcdr_operations::Error::Node(_)) => Self::Etcd,
+            crate::Error::Setup(etcdr_setup::Error::Node(_)) => Self::Etcd,
             error if error.storage_failure_kind().is_some() => Self::Store,
             _ => Self::Other,
         }

@@ -21,11 +21,11 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Claim, Lineage, Repository, Slot};
 use etcdr_schemas::ClusterId;
 use etcdr_schemas::claim::ClaimRecord;
+use etcdr_upkeep::maintenance::Refusal;
 use tokio::time::{Instant, sleep};
 
 use crate::Error;
 use crate::claims::{HeldRunLock, lock_poll_interval};
-use etcdr_operations::maintenance::Refusal;
 
 /// The schedule name used in defragmentation locks.
 pub(crate) const DEFRAGMENT_LOCK_NAME: &str = "_defragment";

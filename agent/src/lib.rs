@@ -1,6 +1,6 @@
 //! The etcdr agent: a long-running daemon that runs next to each etcd member.
 //!
-//! The agent runs operations ([`etcdr_operations`]) on a schedule. It also monitors the members and
+//! The agent runs saves, prunes and drills on a schedule. It also monitors the members and
 //! the storage backend, maintains the members' database files, and reports the state of each. The
 //! agents store no data in etcd. They decide which agent performs a scheduled run (a *tick* in the
 //! code) through locks (*claims*), which are small objects in the repository that are created with
@@ -38,12 +38,12 @@
 //! - **An invalid configuration has no effect.** The previous configuration stays in use.
 //!
 //! To learn the code, follow one scheduled run through `run::capturing`, `claims` and
-//! [`etcdr_operations::save`].
+//! [`etcdr_backup::save`].
 //!
 //! All agents of a cluster identify a run by its scheduled time, even if their clocks differ:
 //!
 //! ```
-//! use etcdr_operations::support::schedule::Schedule;
+//! use etcdr_setup::support::schedule::Schedule;
 //! use etcdr_schemas::ClusterName;
 //!
 //! let cluster = ClusterName::default();

@@ -8,10 +8,10 @@ use etcdr_repository::StoreWait;
 use etcdr_schemas::pause::SharedPause;
 use etcdr_schemas::report::{DrillReport, DrillVerdict, Level, VerifyVerdict};
 use etcdr_schemas::{MemberId, Notice, Revision, SnapshotId};
+use etcdr_upkeep::maintenance::ObservedMember;
 use tracing::{debug, error, info, warn};
 
 use crate::event::{ArchiveUpdate, ClaimOutcome, Event, PruneSummary, SavedSnapshot};
-use etcdr_operations::maintenance::ObservedMember;
 
 /// The clock skew, in seconds, at which a warning is logged.
 const CLOCK_SKEW_WARNING_SECONDS: i64 = 10;

@@ -1,8 +1,8 @@
-//! Runs the operations in [`etcdr_operations::maintenance`] and reports their results as events.
+//! Runs the operations in [`etcdr_upkeep::maintenance`] and reports their results as events.
 
 use etcdr_node::Client;
-use etcdr_operations::maintenance::{self, Members, Round, RoundConditions, RoundEvent, plan};
 use etcdr_schemas::config::{CompactConfig, DefragmentConfig};
+use etcdr_upkeep::maintenance::{self, Members, Round, RoundConditions, RoundEvent, plan};
 
 use crate::event::Event;
 

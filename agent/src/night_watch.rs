@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::status::{self, Sizes, Survey};
-use etcdr_operations::support::schedule::Schedule;
-use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{ClusterStatus, DrillVerdict, ProblemKind};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::schedule::Schedule;
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_upkeep::status::{self, Sizes, Survey};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 

@@ -11,13 +11,14 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use etcdr_operations::Clock;
-use etcdr_operations::archive::{ArchiveProgress, SeenRevisions};
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::archive::{ArchiveProgress, SeenRevisions};
 use etcdr_repository::{Lineage, StoreWatch};
 use etcdr_schemas::config::{Config, Problem};
 use etcdr_schemas::pause::{SharedPause, find_pause};
 use etcdr_schemas::{ClusterId, SnapshotId};
+use etcdr_setup::Clock;
+use etcdr_setup::settings::Settings;
+use etcdr_upkeep::maintenance::ObservedMember;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tasks::BackgroundTasks;
@@ -31,7 +32,6 @@ use crate::command::Command;
 use crate::event::{Event, FailureCause, cluster_of};
 use crate::interlock::{self, LockLivenessTracker};
 use crate::status::KnownUpkeep;
-use etcdr_operations::maintenance::ObservedMember;
 
 mod archive_monitor;
 mod archiving;

@@ -4,13 +4,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::support::stop::StopFlag;
-use etcdr_operations::{Clock, Error as OperationError};
 use etcdr_schemas::report::Named as _;
 use etcdr_schemas::{Diagnose, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_setup::{Clock, Error as SetupError};
+use etcdr_upkeep::prune::{self, Mode, Rules, WhenFull};
 use futures_util::future::{BoxFuture, JoinAll, join_all};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
@@ -275,7 +275,7 @@ pub(crate) async fn bind_tcp_listener(address: &str) -> Result<TcpListener, Erro
         None => TcpListener::bind(address).await,
     };
     bound.map_err(|source| {
-        OperationError::Local { what: format!("cannot listen on {address}"), source }.into()
+        SetupError::Local { what: format!("cannot listen on {address}"), source }.into()
     })
 }
 

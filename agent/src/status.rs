@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use chrono::{DateTime, Utc};
 use conditions::{BACKUP_BAD, DRILL_INCOMPLETE, DRILL_OVERDUE};
-use etcdr_operations::reports::drills::StoredDrills;
+use etcdr_backup::reports::drills::StoredDrills;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::config::{Config, Problem};
 use etcdr_schemas::report::{BreakReport, DrillStatus, DrillVerdict, StatusReport, StatusWarning};

@@ -18,16 +18,16 @@ use std::time::Duration;
 use std::{fs, io};
 
 use etcdr_node::{DataDirHolder, DetachedMember, DetachedMemberSpec, EtcdBinary, MemberStarter};
-use etcdr_operations::Clock;
-use etcdr_operations::node::etcd_settings::{EtcdSettings, StartMode};
-use etcdr_operations::node::examine::{Condition, Examination};
-use etcdr_operations::platform::member_record::{MemberRecord, NodeFolder, Order};
-use etcdr_operations::setup::settings::Settings;
+use etcdr_platform::member_record::{MemberRecord, NodeFolder, Order};
+use etcdr_recovery::node::etcd_settings::{EtcdSettings, StartMode};
+use etcdr_recovery::node::examine::{Condition, Examination};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::config::{OnDataLoss, OnSupervisorDeath, Validation};
 use etcdr_schemas::diagnose::wrap_in_io_error;
 use etcdr_schemas::report::{Finding, NodeStatus};
 use etcdr_schemas::{ClusterId, Message, NodePhase, Progress, Subcommand, message};
+use etcdr_setup::Clock;
+use etcdr_setup::settings::Settings;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -624,7 +624,7 @@ impl Progress for DataCheckCancellation {
 
     fn go_on(&self) -> io::Result<()> {
         if self.0.load(Ordering::Relaxed) {
-            Err(wrap_in_io_error(etcdr_operations::support::stop::Interrupted))
+            Err(wrap_in_io_error(etcdr_setup::support::stop::Interrupted))
         } else {
             Ok(())
         }

@@ -41,8 +41,8 @@ mod version;
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, CommandFactory as _, Parser, Subcommand};
-use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::ExitCode;
+use etcdr_setup::support::stop::StopFlag;
 pub(crate) use suggestions::suggest_command;
 
 use crate::exit::CliError;

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use etcdr_agent::configuration;
-use etcdr_operations::platform::systemd::units::unit_using_port;
-use etcdr_operations::setup::found_keys::find_public_keys;
-use etcdr_operations::setup::settings::Settings;
+use etcdr_platform::systemd::units::unit_using_port;
 use etcdr_repository::{Identities, StoreWatch};
 use etcdr_schemas::config::{self, Config, Problem, ResolveConfigError, Runner};
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
+use etcdr_setup::found_keys::find_public_keys;
+use etcdr_setup::settings::Settings;
 
 use crate::document::{YamlDocument, YamlDocumentError};
 use crate::exit::CliError;

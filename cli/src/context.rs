@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::setup::alias;
-use etcdr_operations::setup::write_condition::ProbeWriter;
 use etcdr_repository::{Identities, Location, Repository};
 use etcdr_schemas::repository::RepositoryInfo;
+use etcdr_setup::alias;
+use etcdr_setup::write_condition::ProbeWriter;
 
 use crate::environment;
 use crate::exit::CliError;

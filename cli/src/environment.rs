@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::builder::Resettable;
-use etcdr_operations::install::NETWORK_VARIABLES;
+use etcdr_host::install::NETWORK_VARIABLES;
 
 /// Returns the value of an environment variable, or `None` if it is unset, empty or not UTF-8.
 pub(crate) fn non_empty_variable(name: &str) -> Option<String> {

@@ -7,11 +7,11 @@ use std::process;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use clap::ValueEnum as _;
-use etcdr_operations::support::stop::Interrupted;
 use etcdr_schemas::diagnose::wrapped_error;
 use etcdr_schemas::report::{ErrorReport, Named as _};
 use etcdr_schemas::secrets::hide;
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, MessagePart};
+use etcdr_setup::support::stop::Interrupted;
 
 use crate::failure::Failure;
 use crate::options::OutputFormat;
@@ -192,7 +192,7 @@ pub(crate) fn build_error_report(error: &Failure, flags: &[TypedFlag]) -> ErrorR
 /// Returns `true` if `error` was caused by a repository, rather than by the command line or this
 /// host.
 pub(crate) fn is_repository_failure(error: &Failure) -> bool {
-    use etcdr_operations::Error::{FurtherMissing, Repository};
+    use etcdr_setup::Error::{FurtherMissing, Repository};
     let is_repository_error = |cause: &(dyn Error + 'static)| cause.is::<etcdr_repository::Error>();
     let wraps_repository_error = |cause: &(dyn Error + 'static)| {
         cause.downcast_ref().and_then(wrapped_error).is_some_and(|inner| is_repository_error(inner))

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use etcdr_operations::Error;
-use etcdr_operations::lookup::files::{ClusterFiles, Fetcher, FileRepository, MAX_FILES};
+use etcdr_backup::Error;
+use etcdr_backup::lookup::files::{ClusterFiles, Fetcher, FileRepository, MAX_FILES};
 use etcdr_schemas::report::Level;
 use etcdr_schemas::{ClusterName, Progress};
 

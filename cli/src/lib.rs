@@ -42,8 +42,8 @@ use std::time::Duration;
 use std::{fmt, process};
 
 use clap::FromArgMatches as _;
-use etcdr_operations::support::stop::{Interrupted, StopFlag};
 use etcdr_schemas::{ExitCode, escape};
+use etcdr_setup::support::stop::{Interrupted, StopFlag};
 use tracing::field::Field;
 use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::filter::{LevelFilter, Targets};

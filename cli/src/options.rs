@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use etcdr_backup::lookup::NO_PUBLIC_KEY;
 use etcdr_node::ConnectOptions;
-use etcdr_operations::lookup::NO_PUBLIC_KEY;
-use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::secrets::Secret;
 use etcdr_schemas::units::{Span, UnitError};
+use etcdr_setup::settings::Settings;
 
 use crate::environment;
 use crate::given_secrets::{repeatable_path, repeatable_value};
@@ -174,7 +174,7 @@ impl Global {
     pub(crate) fn with_secondary_repository(
         &self,
         secondary: Option<String>,
-    ) -> Result<Self, etcdr_operations::Error> {
+    ) -> Result<Self, etcdr_setup::Error> {
         let Some(name) = secondary else { return Ok(self.clone()) };
         let settings = self.settings.at(&name)?.into();
         Ok(Self { settings, selected_repository: Some(name), ..self.clone() })

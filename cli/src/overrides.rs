@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use etcdr_operations::setup::settings::CommandLineOptions;
 use etcdr_schemas::config::SettingOverride;
+use etcdr_setup::settings::CommandLineOptions;
 use serde::Serialize;
 use serde_json::Value;
 

@@ -1,6 +1,6 @@
 //! Builds advice about the snapshots that are available in the other configured repositories.
 
-use etcdr_operations::lookup::replicas::{self, SecondarySnapshots};
+use etcdr_backup::lookup::replicas::{self, SecondarySnapshots};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::{
     ClusterName, ExitCode, Message, SnapshotId, Subcommand, SuggestedCommand, message,
@@ -55,7 +55,7 @@ pub(crate) async fn with_replica_hint(
     let mut advice = replica_suggestions(global, name).await;
     let is_info_damaged = matches!(
         error.downcast_ref(),
-        Some(etcdr_operations::Error::Repository(error)) if error.is_info_damaged()
+        Some(etcdr_setup::Error::Repository(error)) if error.is_info_damaged()
     );
     if code == ExitCode::Damaged && *name == SnapshotName::latest() && !is_info_damaged {
         let hint = "If continuous backup is enabled, use `now` instead of `latest` to avoid losing \

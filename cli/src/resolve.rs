@@ -2,17 +2,17 @@
 
 use std::path::Path;
 
-use etcdr_operations::archive::{BuiltPoint, Finder, FoundPoint, MakeFile};
-use etcdr_operations::exit_code;
-use etcdr_operations::lookup::{
+use etcdr_backup::archive::{BuiltPoint, Finder, FoundPoint, MakeFile};
+use etcdr_backup::lookup::{
     self, BuildOptions, Locate, Lookup, Purpose, Reference, Resolution, Resolver, Scope, Selection,
     Source,
 };
-use etcdr_operations::platform::layout::DATABASE;
-use etcdr_operations::setup::trust::memory::Memory;
+use etcdr_platform::layout::DATABASE;
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::report::History;
 use etcdr_schemas::{ExitCode, Notice, SnapshotId};
+use etcdr_setup::trust::memory::Memory;
+use etcdr_upkeep::exit_code;
 
 use crate::exit::CliError;
 use crate::failure::Result;

@@ -30,7 +30,7 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::process::CommandExt as _;
 
-use etcdr_operations::install::installed_variables;
+use etcdr_host::install::installed_variables;
 
 use crate::environment::{network_variables, trimmed_variables};
 use crate::signals;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use etcdr_operations::Error;
+use etcdr_backup::Error;
 use etcdr_restore_engine::outfile::OutFile;
 
 use crate::context;
@@ -21,7 +21,7 @@ pub(crate) fn create_file_in_temp_dir() -> Result<OutFile, Error> {
 
 /// Creates an encrypted temporary file, for the database of a point in time that is only read.
 pub(crate) fn create_encrypted_file() -> Result<OutFile, Error> {
-    create_file_in_temp_dir().map(etcdr_operations::lookup::encrypted)
+    create_file_in_temp_dir().map(etcdr_backup::lookup::encrypted)
 }
 
 /// Creates a temporary file on the file system that contains or will contain `data_dir`, so that a

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::exit_code;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::ClusterFailure;
 use etcdr_schemas::{ClusterName, ExitCode, Sha256Digest};
+use etcdr_upkeep::exit_code;
 
 use crate::failure::{Failure, Result};
 use crate::files::ExternalSnapshots;

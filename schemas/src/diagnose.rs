@@ -65,6 +65,11 @@ pub trait Diagnose: Error {
     /// and what to do next.
     fn diagnosis(&self) -> Diagnosis;
 
+    /// Returns the error of another etcdr crate, if this one only passes it on.
+    fn wrapped(&self) -> Option<&(dyn Diagnose + 'static)> {
+        None
+    }
+
     /// Returns `true` if retrying cannot help.
     fn is_permanent(&self) -> bool {
         self.diagnosis().permanent
@@ -74,6 +79,11 @@ pub trait Diagnose: Error {
     fn exit_code(&self) -> ExitCode {
         self.diagnosis().code
     }
+}
+
+/// Returns `error` if it is a `T`, also if the errors of other crates have passed it on.
+pub fn find_error<'a, T: Error + 'static>(error: &'a (dyn Diagnose + 'static)) -> Option<&'a T> {
+    (error as &dyn Error).downcast_ref().or_else(|| find_error(error.wrapped()?))
 }
 
 /// The consequences of an error, for the operator and for retry logic.

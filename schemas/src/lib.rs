@@ -99,9 +99,9 @@ pub mod units;
 pub mod pb;
 
 pub use diagnose::{Diagnose, Diagnosis, ExitCode};
+pub use digest::{RunningSha256, Sha256Digest, Sha256State};
 pub use escape::escape;
 pub use etcdr_file_watch as file_watch;
-pub use digest::{RunningSha256, Sha256Digest, Sha256State};
 pub use hold::Hold;
 pub use ids::{AuditId, ClusterId, ClusterName, DrillId, MemberId, RaftIndex, SnapshotId, Term};
 pub use io::{NoProgress, Progress, ReadAt};

@@ -211,7 +211,7 @@ async fn released_lock_is_acquired_without_waiting() {
     let store = repository().await;
     let (first, second) = (agent(1), agent(2));
     let LockAcquisition::Held(held, _) = acquire_as(&store, &first, 0).await else { panic!() };
-    held.release(&etcdr_operations::Error::NoEndpoint).await.unwrap();
+    held.release(&etcdr_backup::Error::NoEndpoint).await.unwrap();
 
     let start = Instant::now();
     let LockAcquisition::Held(..) = acquire_as(&store, &second, 1).await else { panic!() };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use etcdr_operations::save::Stages;
+use etcdr_backup::save::Stages;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{AuditOutcome, Level};
 use prometheus_client::metrics::counter::Counter;

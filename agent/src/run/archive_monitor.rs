@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use etcdr_operations::archive;
-use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::setup::trust::memory::changes::MissingChanges;
+use etcdr_backup::archive;
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::{Listing, Repository};
+use etcdr_setup::trust::memory::Memory;
+use etcdr_setup::trust::memory::changes::MissingChanges;
 use tokio::time::Instant;
 
 use super::SharedState;

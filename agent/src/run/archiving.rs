@@ -3,18 +3,19 @@
 
 use std::sync::Arc;
 
-use etcdr_operations::archive::writing::accounts::Accounts;
-use etcdr_operations::archive::{ArchiveProgress, Archiver, Backlog, BaseSnapshotThrottle};
-use etcdr_operations::{Error, prune};
+use etcdr_backup::Error;
+use etcdr_backup::archive::writing::accounts::Accounts;
+use etcdr_backup::archive::{ArchiveProgress, Archiver, Backlog, BaseSnapshotThrottle};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{NoProgress, Progress, SnapshotId};
+use etcdr_upkeep::maintenance::ObservedMember;
+use etcdr_upkeep::prune;
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
 
 use super::{SharedState, saving};
 use crate::event::{ArchiveUpdate, Event};
-use etcdr_operations::maintenance::ObservedMember;
 
 mod election;
 

@@ -9,19 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::Error as OperationError;
-use etcdr_operations::archive::ArchiveProgress;
-use etcdr_operations::copy::{
-    Copied, CopiedUntil, CopyChanges, CopyContext, CopyRequest, Survey, Wanted,
-};
-use etcdr_operations::lookup::replicas;
-use etcdr_operations::setup::alias;
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::archive::ArchiveProgress;
+use etcdr_backup::lookup::replicas;
 use etcdr_repository::{Lineage, Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::config::CopyConfig;
 use etcdr_schemas::report::{CopyOutcome, CopyReport, Level, VerifyVerdict};
 use etcdr_schemas::{Diagnose as _, NoProgress, SnapshotId};
+use etcdr_setup::alias;
+use etcdr_setup::settings::Settings;
+use etcdr_upkeep::Error as UpkeepError;
+use etcdr_upkeep::copy::{
+    Copied, CopiedUntil, CopyChanges, CopyContext, CopyRequest, Survey, Wanted,
+};
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -336,7 +336,7 @@ async fn copy_snapshots(
     if let Err(error) = unlock_result {
         tracing::debug!(%error, "cannot release the replication lock");
     }
-    failure.map_or(Ok(report.totals.copied > 0), |error: OperationError| Err(error.into()))
+    failure.map_or(Ok(report.totals.copied > 0), |error: UpkeepError| Err(error.into()))
 }
 
 /// Waits until this agent is not taking a snapshot.
@@ -535,7 +535,7 @@ async fn copy_archive_to_replica(
         if copied.apart.contains(&newest.timeline) {
             let location = to.location().to_string();
             let timeline = newest.timeline;
-            return Err(OperationError::OtherTimeline { location, timeline }.into());
+            return Err(UpkeepError::OtherTimeline { location, timeline }.into());
         }
         let pause = started_at.elapsed() * FULL_SYNC_PAUSE_FACTOR;
         let next_full_sync_at = started_at + pause.max(ARCHIVE_FULL_SYNC_INTERVAL);

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::support::schedule::Schedule;
 use etcdr_repository::{Repository, Slot, WriteCondition};
 use etcdr_schemas::claim::ClaimStage;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::schedule::Schedule;
+use etcdr_upkeep::maintenance::{Members, Refusal, Round, RoundConditions};
 
 use super::{SharedState, ShutdownPhase, monitor, tasks};
 use crate::Error;
@@ -18,7 +19,6 @@ use crate::claims::{self, HeldRunLock, LockAcquisition};
 use crate::event::Event;
 use crate::interlock::{self, LockLivenessTracker};
 use crate::maintenance;
-use etcdr_operations::maintenance::{Members, Refusal, Round, RoundConditions};
 
 /// Ensures that this agent or another one runs the round scheduled at `tick`. Returns `false` if a
 /// temporary condition blocks the round.

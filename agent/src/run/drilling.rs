@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::{HelperProcess, SpawnOptions};
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::support::schedule::Schedule;
 use etcdr_repository::{Repository, Slot};
 use etcdr_schemas::escape;
 use etcdr_schemas::report::ErrorReport;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::schedule::Schedule;
 use tokio::sync::watch;
 use tokio::time::sleep;
 

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use etcdr_operations::archive;
-use etcdr_operations::support::webhook;
+use etcdr_backup::archive;
 use etcdr_schemas::Revision;
 use etcdr_schemas::manifest::Manifest;
+use etcdr_setup::support::webhook;
+use etcdr_upkeep::maintenance::ObservedMember;
 use tokio::time::{Instant, timeout};
 
 use super::SharedState;
 use crate::event::{Event, cluster_of};
-use etcdr_operations::maintenance::ObservedMember;
 
 /// The timeout for reading the end of the change archive.
 const ARCHIVE_READ_TIMEOUT: Duration = Duration::from_secs(10);

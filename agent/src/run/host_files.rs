@@ -4,16 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::platform::collection::FileSelection;
-use etcdr_operations::save::host_files::coverage::Coverage;
-use etcdr_operations::save::host_files::find_problems;
+use etcdr_backup::save::host_files::coverage::Coverage;
+use etcdr_backup::save::host_files::find_problems;
+use etcdr_platform::collection::FileSelection;
 use etcdr_schemas::{NoProgress, Progress};
+use etcdr_upkeep::maintenance::quorum_of;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{SharedState, saving, trust};
 use crate::{Error, claims};
-use etcdr_operations::maintenance::quorum_of;
 
 // Delays are measured in steps. A step is 10 s with the default `agent.takeover`.
 const DELAY_UNITS_PER_TAKEOVER: u32 = 6;

@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::Client;
-use etcdr_operations::Error as OperationError;
-use etcdr_operations::prune::{self, Rules, WhenFull};
-use etcdr_operations::setup::alias;
-use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::support::schedule::Schedule;
-use etcdr_repository::StoreFault;
 use etcdr_schemas::NoticeKind;
 use etcdr_schemas::config::{Config, CopyConfig, OnStart};
+use etcdr_setup::support::schedule::Schedule;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_setup::{OperationError as _, alias};
+use etcdr_upkeep::Error as UpkeepError;
+use etcdr_upkeep::prune::{self, Rules, WhenFull};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -146,7 +145,7 @@ async fn run_scheduled_maintenance(
     match task {
         MaintenanceTask::Prune => {
             let result = run_under_lock(shared, task, tick, prune_all_repositories(shared)).await;
-            if !result.as_ref().is_err_and(is_repository_full) {
+            if !result.as_ref().is_err_and(Error::is_storage_full) {
                 return result;
             }
             // The lock only saves duplicate work, and only a prune can make space for it.
@@ -160,11 +159,6 @@ async fn run_scheduled_maintenance(
         }
         MaintenanceTask::Drill => drilling::run_scheduled_drill(shared, schedule, tick).await,
     }
-}
-
-fn is_repository_full(error: &Error) -> bool {
-    matches!(error, Error::Operation(OperationError::Repository(error))
-        if error.store_fault() == Some(StoreFault::Full))
 }
 
 /// Competes for the run's lock, and runs `work` if this agent acquires it. `work` must report its
@@ -222,7 +216,7 @@ async fn prune_all_repositories(shared: &SharedState) {
             let now = (shared.clock)();
             match prune::run(&repository, cluster, rules, &memory, now, mode, WhenFull::Fail).await
             {
-                Err(OperationError::NoRule) => Ok(None),
+                Err(UpkeepError::NoRule) => Ok(None),
                 other => other.map(Some).map_err(|error| error.to_string()),
             }
         };
@@ -247,7 +241,7 @@ async fn prune_primary_repository(shared: &SharedState) {
 
     let pruning = async {
         let open =
-            async { Ok::<_, OperationError>((settings.open().await?, settings.signing_key()?)) };
+            async { Ok::<_, UpkeepError>((settings.open().await?, settings.signing_key()?)) };
         let (repository, signer) = open.await.map_err(|error| error.to_string())?;
         let repository = repository.with_signer(signer);
 

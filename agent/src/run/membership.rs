@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etcdr_backup::save::SaveOutcome;
 use etcdr_node::Client;
-use etcdr_operations::Error as OperationError;
-use etcdr_operations::save::SaveOutcome;
-use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::settings::Settings;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -139,7 +139,7 @@ impl MembershipWatcher {
     async fn read_live_membership(
         &mut self,
         settings: Arc<Settings>,
-    ) -> Result<Option<Membership>, OperationError> {
+    ) -> Result<Option<Membership>, SetupError> {
         let client = match self.connection.take() {
             Some((used, client)) if Arc::ptr_eq(&used, &settings) => client,
             _ => Client::connect(&settings.own_member()?).await?,

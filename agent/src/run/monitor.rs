@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use chrono::DateTime;
 use etcdr_node::{Metrics, certificate_expires, server_certificate_expires};
-use etcdr_operations::maintenance::ProbeError;
-use etcdr_operations::maintenance::quorum_of;
-use etcdr_operations::platform::member_record::NodeFolder;
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::support::schedule::Schedule;
+use etcdr_platform::member_record::NodeFolder;
 use etcdr_repository::Lineage;
 use etcdr_schemas::config::{Config, NodeConfig};
 use etcdr_schemas::report::CertificateStatus;
 use etcdr_schemas::{MemberId, Quorum};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::schedule::Schedule;
+use etcdr_upkeep::maintenance::plan::Forecast;
+use etcdr_upkeep::maintenance::{Members, ObservedMember, Probe, ProbeError, quorum_of};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -23,9 +23,6 @@ use super::{SharedState, heartbeat};
 use crate::claims::{self, LockParameters};
 use crate::event::{Event, ScheduleState};
 use crate::maintenance;
-use etcdr_operations::maintenance::ObservedMember;
-use etcdr_operations::maintenance::plan::Forecast;
-use etcdr_operations::maintenance::{Members, Probe};
 
 /// The interval at which the next run times are recomputed.
 const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -82,7 +79,7 @@ async fn probe_members(shared: &SharedState) -> Vec<ObservedMember> {
 
     let probe = async {
         let members = Members::new(shared.settings().own_member()?);
-        Ok::<_, etcdr_operations::Error>(members.probe(&previous).await?)
+        Ok::<_, etcdr_setup::Error>(members.probe(&previous).await?)
     };
     let reason = match tokio::time::timeout(MEMBER_PROBE_TIMEOUT, probe).await {
         Ok(Ok(Probe { members, alarms })) => {
@@ -454,7 +451,7 @@ mod tests {
 
     fn member(id: u64, is_reachable: bool) -> ObservedMember {
         let state = if is_reachable {
-            Ok(etcdr_operations::maintenance::MemberState::default())
+            Ok(etcdr_upkeep::maintenance::MemberState::default())
         } else {
             Err(ProbeError::Unreachable("refused".to_owned()))
         };

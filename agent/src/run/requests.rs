@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use etcdr_operations::save::SaveOutcome;
+use etcdr_backup::save::SaveOutcome;
 use etcdr_schemas::Notice;
 use etcdr_schemas::report::VerifyVerdict;
 use tokio::task::JoinSet;

@@ -4,17 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::save::ancestor::{AncestorCheck, Initiator};
-use etcdr_operations::save::{self, AlwaysCommit, Gate, RetryBudget, SaveOutcome, SaveRequest};
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::support::schedule::Schedule;
-use etcdr_operations::{Error as OperationError, verify};
+use etcdr_backup::save::ancestor::{AncestorCheck, Initiator};
+use etcdr_backup::save::{self, AlwaysCommit, Gate, RetryBudget, SaveOutcome, SaveRequest};
+use etcdr_backup::{Error as BackupError, verify};
 use etcdr_repository::{Repository, Slot, StoreWatch};
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{Level, VerifyVerdict};
 use etcdr_schemas::{Diagnose as _, NoProgress, Progress, SnapshotId};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::schedule::Schedule;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -367,10 +368,8 @@ const fn is_lock_lost_or_commit_uncertain(error: &Error) -> bool {
     matches!(
         error,
         Error::ClaimLost { .. }
-            | Error::Operation(
-                OperationError::CommitUnsure { .. }
-                    | OperationError::Repository(etcdr_repository::Error::CommitUnsure { .. })
-            )
+            | Error::Backup(BackupError::CommitUnsure { .. })
+            | Error::Setup(SetupError::Repository(etcdr_repository::Error::CommitUnsure { .. }))
     )
 }
 

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::status::extent::measure_other_size;
+use etcdr_upkeep::status::extent::measure_other_size;
 use tokio::sync::watch;
 use tokio::time::sleep;
 

@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
+use etcdr_backup::save::SaveRequest;
 use etcdr_node::ConnectOptions;
-use etcdr_operations::save::SaveRequest;
-use etcdr_operations::setup::settings::Settings;
 use etcdr_schemas::manifest::Dissent;
 use etcdr_schemas::{MemberId, Revision};
+use etcdr_setup::settings::Settings;
+use etcdr_upkeep::maintenance::ObservedMember;
 
 use super::SharedState;
 use crate::Error;
-use etcdr_operations::maintenance::ObservedMember;
 
 /// The maximum number of client URLs per member that a snapshot tries.
 const MAX_URLS_PER_MEMBER: usize = 4;
@@ -90,8 +90,9 @@ fn select_endpoints(
 
 #[cfg(test)]
 mod tests {
+    use etcdr_upkeep::maintenance::MemberState;
+
     use super::*;
-    use etcdr_operations::maintenance::MemberState;
 
     /// The revision of a comparison, the members that agreed, and those that dissented.
     type Comparison = (i64, &'static [u64], &'static [u64]);
@@ -150,7 +151,7 @@ mod tests {
                 client_urls: vec![format!("m{id}")],
                 state: knows_leader
                     .map(|knows_leader| MemberState { knows_leader, ..MemberState::default() })
-                    .ok_or(etcdr_operations::maintenance::ProbeError::Unreachable(String::new())),
+                    .ok_or(etcdr_upkeep::maintenance::ProbeError::Unreachable(String::new())),
             };
             let members: Vec<_> = (1..).zip(states).map(observe).collect();
             let outvoted = outvoted.iter().map(|id| (MemberId(*id), Revision(1))).collect();

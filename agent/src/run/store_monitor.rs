@@ -5,11 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::reports::{audits, drills};
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::setup::trust::known_recipients;
-use etcdr_operations::setup::write_condition::{self, ProbeWriter};
-use etcdr_operations::status::extent::find_oldest_snapshot;
+use etcdr_backup::reports::{audits, drills};
 use etcdr_repository::reports::ReportCursor;
 use etcdr_repository::{
     AuditReportName, ClusterObjects, DeletedSnapshot, Lineages, ListingScope, RecentSnapshots,
@@ -17,6 +13,10 @@ use etcdr_repository::{
 };
 use etcdr_schemas::manifest::{Image, Manifest};
 use etcdr_schemas::{ClusterName, DrillId, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::known_recipients;
+use etcdr_setup::write_condition::{self, ProbeWriter};
+use etcdr_upkeep::status::extent::find_oldest_snapshot;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::Error as OperationError;
-use etcdr_operations::save::ancestor::{AncestorCheck, Initiator, LivingAncestor};
+use etcdr_backup::Error as BackupError;
+use etcdr_backup::save::ancestor::{AncestorCheck, Initiator, LivingAncestor};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -28,13 +28,13 @@ pub(super) async fn save_unless_waiting<T, E: Into<Error>>(
     save: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Error> {
     if let Some(found) = shared.living_ancestor().filter(|_| initiator == Initiator::Automatic) {
-        return Err(OperationError::AncestorRunning(Box::new(found)).into());
+        return Err(BackupError::AncestorRunning(Box::new(found)).into());
     }
 
     let result = save.await.map_err(Into::into);
     let found = match &result {
         Ok(_) => None,
-        Err(Error::Operation(OperationError::AncestorRunning(found))) => Some((**found).clone()),
+        Err(Error::Backup(BackupError::AncestorRunning(found))) => Some((**found).clone()),
         Err(_) => return result,
     };
     shared.upkeep.living_ancestor.send_replace(found);

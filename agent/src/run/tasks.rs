@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::support::schedule::Schedule;
 use etcdr_schemas::config::OnStart;
+use etcdr_setup::support::schedule::Schedule;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
 

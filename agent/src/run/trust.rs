@@ -6,22 +6,21 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::Error as OperationError;
-use etcdr_operations::setup::key_pairs;
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::setup::trust::memory::changes::MissingChanges;
-use etcdr_operations::setup::trust::memory::{Fault, Memory, Missing};
-use etcdr_operations::setup::trust::{self, RecipientChoice};
 use etcdr_repository::{
     Error as RepositoryError, Listing, RecentSnapshots, Repository, StoreFault,
 };
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::{Notice, NoticeKind, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::memory::changes::MissingChanges;
+use etcdr_setup::trust::memory::{Fault, Memory, Missing};
+use etcdr_setup::trust::{self, RecipientChoice};
+use etcdr_setup::{Error as SetupError, key_pairs};
+use etcdr_upkeep::maintenance::ObservedMember;
 
 use super::SharedState;
 use crate::Error;
 use crate::event::Event;
-use etcdr_operations::maintenance::ObservedMember;
 
 /// The interval at which this agent announces its recipients again.
 const RECIPIENT_ANNOUNCE_INTERVAL: TimeDelta = TimeDelta::hours(1);
@@ -196,7 +195,7 @@ fn members_without_agent(
 
 /// Emits the chosen recipients, or the error if they are untrusted. Ignores other errors, because
 /// storage failures have their own events.
-fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, OperationError>) {
+fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, SetupError>) {
     let (used, changed, note) = match chosen {
         Ok(chosen @ RecipientChoice { recipients, .. }) => {
             let used = recipients
@@ -206,7 +205,7 @@ fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, Oper
             let note = chosen.note().map(|note| note.text.clone());
             (Some(used), chosen.warning().map(Notice::message), note)
         }
-        Err(OperationError::Repository(error @ RepositoryError::UntrustedRecipients { .. })) => {
+        Err(SetupError::Repository(error @ RepositoryError::UntrustedRecipients { .. })) => {
             (None, Some(error.to_string().into()), None)
         }
         Err(_) => return,
@@ -217,8 +216,8 @@ fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, Oper
 
 #[cfg(test)]
 mod tests {
-    use etcdr_operations::maintenance::ProbeError;
     use etcdr_schemas::MemberId;
+    use etcdr_upkeep::maintenance::ProbeError;
 
     use super::*;
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::reports::upkeep::UpkeepReader;
+use etcdr_backup::reports::upkeep::UpkeepReader;
 use tokio::sync::watch;
 use tokio::time::sleep;
 

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::save::ancestor::LivingAncestor;
+use etcdr_backup::save::ancestor::LivingAncestor;
 use etcdr_schemas::report::StatusWarning;
 use etcdr_schemas::{Message, Subcommand, message};
 
@@ -156,7 +156,7 @@ pub(super) static FAILOVER: WarningKind = non_urgent_kind("store.failover", || {
 pub(super) static NO_CONDITIONAL_WRITES: WarningKind =
     non_urgent_kind("store.unconditional", || {
         message![
-            etcdr_operations::setup::write_condition::LOST_CONDITION_ADVICE,
+            etcdr_setup::write_condition::LOST_CONDITION_ADVICE,
             " Scheduled defragmentation is disabled."
         ]
     });

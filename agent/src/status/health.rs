@@ -6,7 +6,7 @@
 use std::fmt;
 
 use chrono::{DateTime, Duration, Utc};
-use etcdr_operations::lookup::data_loss::{Backups, DataLoss, potential_data_loss};
+use etcdr_backup::lookup::data_loss::{Backups, DataLoss, potential_data_loss};
 use etcdr_schemas::report::{
     Health, HealthLevel, HealthState, NewestStatus, StatusReport, StatusWarning,
 };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::archive::ForkedChanges;
+use etcdr_backup::archive::ForkedChanges;
 use etcdr_repository::newest::{SKEW, compare_dates};
 use etcdr_repository::{Candidate, Lineages, Loss, SnapshotTime};
 use etcdr_schemas::lineage::BreakKind;
@@ -13,6 +13,7 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::units::{Span, format_point_time};
 use etcdr_schemas::{Subcommand, file_watch, message};
+use etcdr_upkeep::maintenance::ObservedMember;
 
 use super::conditions::{
     AMBIGUOUS_PERIOD, ANCESTOR_RUNNING, ARCHIVE_FORKED, ARCHIVE_LATE, AUDIT_DAMAGED,
@@ -25,7 +26,6 @@ use super::state::ObservedState;
 use super::upkeep::KnownUpkeep;
 use super::{AgentInfo, Limits};
 use crate::event::{ArchiveReplication, ScheduleState, SnapshotReplication};
-use etcdr_operations::maintenance::ObservedMember;
 
 /// Builds the full status report as of `now`, with the warnings sorted by severity.
 pub(super) fn build_report(

@@ -2,7 +2,7 @@
 //! stores them does not notice if their base snapshot or an earlier segment is lost.
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::lookup::data_loss::Backups;
+use etcdr_backup::lookup::data_loss::Backups;
 use etcdr_repository::Candidate;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::{PeriodKind, StreamStatus, UpkeepRun};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::reports::drills::StoredDrills;
+use etcdr_backup::reports::drills::StoredDrills;
 use etcdr_repository::{Candidate, Loss};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::Alarm;
@@ -17,6 +17,7 @@ use etcdr_schemas::{ClusterId, MemberId, Notice, NoticeKind, Quorum, Revision, S
 mod etcd;
 mod store;
 
+use etcdr_upkeep::maintenance::ObservedMember;
 use store::EncryptionRecipients;
 
 use super::Limits;
@@ -26,7 +27,6 @@ use crate::event::{
     ArchiveReplication, CatalogSummary, Event, FailureCause, PruneSummary, SavedSnapshot,
     ScheduleState, SnapshotReplication,
 };
-use etcdr_operations::maintenance::ObservedMember;
 
 /// The maximum number of entries stored in each list: members, alarms, schedules and so on.
 const MAX_LIST_ENTRIES: usize = 64;

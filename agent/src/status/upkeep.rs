@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::ForkedChanges;
-use etcdr_operations::reports::upkeep;
-use etcdr_operations::save::ancestor::{FailedChecks, LivingAncestor};
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::archive::ForkedChanges;
+use etcdr_backup::reports::upkeep;
+use etcdr_backup::save::ancestor::{FailedChecks, LivingAncestor};
 use etcdr_schemas::Notice;
 use etcdr_schemas::report::{Upkeep, UpkeepRun};
+use etcdr_setup::settings::Settings;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions, DetachedMember, Status};
-use etcdr_operations::node::examine::mark_disk;
-use etcdr_operations::node::find_startup_blocker;
-use etcdr_operations::platform::aside;
-use etcdr_operations::platform::join::{Obstacle, OtherMembers};
-use etcdr_operations::platform::member_record::{MemberRecord, Order};
+use etcdr_platform::aside;
+use etcdr_platform::join::{Obstacle, OtherMembers};
+use etcdr_platform::member_record::{MemberRecord, Order};
+use etcdr_recovery::node::examine::mark_disk;
+use etcdr_recovery::node::find_startup_blocker;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{MemberId, Message, NodePhase, RaftIndex, Subcommand, message};
 use tokio::time::{Instant, sleep};

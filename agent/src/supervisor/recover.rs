@@ -9,16 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::node::etcd_settings::StartMode;
-use etcdr_operations::node::examine::mark_disk;
-use etcdr_operations::node::point_import::PointInTimeImport;
-use etcdr_operations::node::recover::{
+use etcdr_platform::aside;
+use etcdr_platform::join::{Obstacle, OtherMembers, RejoiningMember, Step};
+use etcdr_platform::member_record::MemberRecord;
+use etcdr_recovery::node::etcd_settings::StartMode;
+use etcdr_recovery::node::examine::mark_disk;
+use etcdr_recovery::node::point_import::PointInTimeImport;
+use etcdr_recovery::node::recover::{
     PreparedRestore, Proposal, ProposalRequest, read_confirmed_plan,
 };
-use etcdr_operations::platform::aside;
-use etcdr_operations::platform::join::{Obstacle, OtherMembers, RejoiningMember, Step};
-use etcdr_operations::platform::member_record::MemberRecord;
-use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::Repository;
 use etcdr_schemas::config::OnDataLoss;
 use etcdr_schemas::manifest::Member;
@@ -26,6 +25,7 @@ use etcdr_schemas::recovery::{LossDeclaration, RECOVERY_FORMAT, RecoveryPlan};
 use etcdr_schemas::{
     ClusterId, MemberId, Message, NoProgress, NodePhase, RaftIndex, Subcommand, message,
 };
+use etcdr_setup::trust::memory::Memory;
 use tokio::time::sleep;
 
 use super::monitoring::other_members_client_urls;

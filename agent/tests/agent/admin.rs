@@ -54,7 +54,7 @@ async fn run_fake_main_loop(mut commands: mpsc::Receiver<Command>, save_gate: Ar
             }
             // Simulate an error in the main loop.
             Command::Defragment { reply, .. } => {
-                let _ = reply.send(Err(etcdr_operations::Error::NoEndpoint.into()));
+                let _ = reply.send(Err(etcdr_backup::Error::NoEndpoint.into()));
             }
             Command::Reload => {}
         }

@@ -6,7 +6,7 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_agent::event::Event;
 use etcdr_agent::metrics::Metrics;
 use etcdr_agent::pages;
-use etcdr_operations::reports::drills::StoredDrills;
+use etcdr_backup::reports::drills::StoredDrills;
 use etcdr_schemas::report::{DrillHistory, DrillReport, DrillVerdict};
 use etcdr_schemas::{ClusterName, DrillId};
 use serde_json::{Value, json};

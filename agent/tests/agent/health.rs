@@ -7,16 +7,15 @@ use chrono::TimeDelta;
 use etcdr_agent::event::{ArchiveUpdate, Event, FailureCause};
 use etcdr_agent::pages;
 use etcdr_agent::status::{AgentStatus, health};
-use etcdr_operations::archive::ArchiveProgress;
-use etcdr_operations::maintenance::ObservedMember;
-use etcdr_operations::maintenance::ProbeError;
-use etcdr_operations::setup::key_pairs::{KeyFault, KeyPair};
+use etcdr_backup::archive::ArchiveProgress;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{
     CertificateStatus, HealthLevel as Level, HealthState as State, Level as Depth, StatusReport,
     VerifyVerdict,
 };
 use etcdr_schemas::{ClusterId, NoticeKind, Quorum, Revision, Subcommand, message};
+use etcdr_setup::key_pairs::{KeyFault, KeyPair};
+use etcdr_upkeep::maintenance::{ObservedMember, ProbeError};
 
 use crate::samples::{
     catalog, healthy_agent, listed_snapshot, members, minutes_ago, new_agent, noon,

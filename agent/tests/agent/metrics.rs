@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use etcdr_agent::event::{ArchiveReplication, ArchiveUpdate, Event};
 use etcdr_agent::metrics::{Metrics, TABLE};
-use etcdr_operations::archive::ArchiveProgress;
+use etcdr_backup::archive::ArchiveProgress;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::{CertificateStatus, DrillVerdict, StatusReport};
 use etcdr_schemas::stream::{StreamHash, TimelineId};

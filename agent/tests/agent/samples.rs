@@ -8,14 +8,13 @@ use etcdr_agent::event::{
     ScheduleState, SnapshotReplication,
 };
 use etcdr_agent::status::{AgentInfo, AgentStatus, Limits};
-use etcdr_operations::maintenance::ProbeError;
-use etcdr_operations::maintenance::{MemberState, ObservedMember};
-use etcdr_operations::save::Stages;
+use etcdr_backup::save::Stages;
 use etcdr_repository::{Candidate, Clusters, ImageBytes, SnapshotTime, VerificationStatus};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::{Alarm, Manifest};
 use etcdr_schemas::report::{Level, VerifyVerdict};
 use etcdr_schemas::{ClusterId, MemberId, NoticeKind, Quorum, Revision, SnapshotId};
+use etcdr_upkeep::maintenance::{MemberState, ObservedMember, ProbeError};
 use serde_json::json;
 
 /// Returns the fixed time that the tests treat as "now".

@@ -2,13 +2,12 @@
 
 use chrono::TimeDelta;
 use etcdr_agent::event::{ClaimOutcome, Event, FailureCause, ListedSnapshot, ScheduleState};
-use etcdr_operations::maintenance::ObservedMember;
-use etcdr_operations::maintenance::ProbeError;
 use etcdr_repository::{Candidate, DeletedSnapshot, ImageBytes, SnapshotTime};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::pause::SharedPause;
 use etcdr_schemas::report::{Level, StatusReport, TimelineOutcome, VerifyVerdict};
 use etcdr_schemas::{ClusterId, MemberId, Quorum, Revision, SnapshotId};
+use etcdr_upkeep::maintenance::{ObservedMember, ProbeError};
 
 use crate::samples::{
     catalog, healthy_agent, listed_snapshot, members, minutes_ago, new_agent, noon,

@@ -9,12 +9,12 @@ use clap::ArgMatches;
 use clap::parser::ValueSource;
 use etcdr_agent::{AgentEnvironment, DrillProgram, Notice};
 use etcdr_node::SpawnOptions;
-use etcdr_operations::platform::systemd::units::unit_using_port;
-use etcdr_operations::setup::agent_state::DefaultStateDir;
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::support::stop::StopFlag;
+use etcdr_platform::systemd::units::unit_using_port;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::{ExitCode, file_watch};
+use etcdr_setup::agent_state::DefaultStateDir;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::stop::StopFlag;
 use sd_notify::NotifyState;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -162,8 +162,7 @@ impl Request {
             Self::Uninstall { yes } => install::uninstall(yes, global).await,
             Self::WatchSandbox => {
                 file_watch::enable(wait_off_the_runtime);
-                let watch =
-                    etcdr_operations::install::watch_sandbox(&|| notify_systemd(Notice::Ready));
+                let watch = etcdr_host::install::watch_sandbox(&|| notify_systemd(Notice::Ready));
                 watch.await
             }
             Self::Pause(args) => args.run(global, true).await,

@@ -6,19 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use etcdr_operations::audit::{
-    self, AuditRequest, Audited, Budget, Destination, Limits, Selection, Stop, kinds,
-};
-use etcdr_operations::setup::trust::TrustedRecipients;
-use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::support::stop::{Interrupted, StopFlag};
-use etcdr_operations::{Error, exit_code};
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_schemas::report::{
     AuditOrder, AuditOutcome, AuditReport, AuditSample, AuditSet, AuditState, Finding, Level,
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, ExitCode, Progress};
+use etcdr_setup::support::stop::{Interrupted, StopFlag};
+use etcdr_setup::trust::TrustedRecipients;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_upkeep::audit::{
+    self, AuditRequest, Audited, Budget, Destination, Limits, Selection, Stop, kinds,
+};
+use etcdr_upkeep::{Error, exit_code};
 use futures_util::StreamExt as _;
 
 use super::verify::LevelArg;

@@ -2,11 +2,12 @@
 
 use std::ffi::OsStr;
 
-use etcdr_operations::lookup::{Ambiguity, Choice, Lookup, NO_PUBLIC_KEY, Resolution, Unverified};
-use etcdr_operations::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
-use etcdr_operations::{Error, exit_code};
+use etcdr_backup::Error;
+use etcdr_backup::lookup::{Ambiguity, Choice, Lookup, NO_PUBLIC_KEY, Resolution, Unverified};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::{ExitCode, Message, Subcommand, SuggestedCommand, message};
+use etcdr_setup::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
+use etcdr_upkeep::exit_code;
 
 use super::rerun::CommandLine;
 use crate::exit::CliError;
@@ -16,35 +17,39 @@ use crate::{output, replicas};
 
 /// Passes the data of `name` to `work`, and prints the notices of the lookup unless the name is
 /// refused. Also returns the exit code that they imply.
-pub(crate) async fn use_choice<P, T>(
+pub(crate) async fn use_choice<P, T, E: Into<Failure>>(
     global: &Global,
     (name, action): (&SnapshotName, &str),
     lookup: Lookup<Choice<P>>,
-    work: impl AsyncFnOnce(Choice<P>) -> Result<T, Error>,
+    work: impl AsyncFnOnce(Choice<P>) -> Result<T, E>,
 ) -> Result<(T, ExitCode)> {
     let Resolution { result, secondary, notices } = lookup.into_resolution();
     let result = match result {
-        Ok(choice) => work(choice).await,
-        Err(error) => Err(error),
+        Ok(choice) => work(choice).await.map_err(Into::into),
+        Err(error) => Err(Failure::from(error)),
     };
-    if let Err(error @ Error::AmbiguousName(_)) = result {
-        return Err(with_choices(error, action));
-    }
+    let result = match result {
+        Err(failure) if matches!(failure.downcast_ref(), Some(Error::AmbiguousName(_))) => {
+            return Err(with_choices(failure, action));
+        }
+        result => result,
+    };
 
     output::print_notices(&notices, global.quiet);
     match result {
         Ok(done) => Ok((done, exit_code::of_resolution(&notices))),
         Err(error) => {
             let global = global.with_secondary_repository(secondary)?;
-            Err(replicas::with_replica_hint(&global, name, error.into()).await)
+            Err(replicas::with_replica_hint(&global, name, error).await)
         }
     }
 }
 
 /// Converts the error of a command whose first argument is a name. `action` is its verb.
-pub(crate) fn with_choices(error: Error, action: &str) -> Failure {
-    let Error::AmbiguousName(ambiguity) = error else { return error.into() };
-    refuse_name(&ambiguity, action, &CommandLine::current().without_first_argument())
+pub(crate) fn with_choices(error: impl Into<Failure>, action: &str) -> Failure {
+    let failure = error.into();
+    let Some(Error::AmbiguousName(ambiguity)) = failure.downcast_ref() else { return failure };
+    refuse_name(ambiguity, action, &CommandLine::current().without_first_argument())
 }
 
 /// Returns the refusal for a command `line` that lacks its recovery point.

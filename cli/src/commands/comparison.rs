@@ -5,11 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::FoundPoint;
-use etcdr_operations::diff::{self, Detail, DiffRules, Differences};
-use etcdr_operations::get::Check;
-use etcdr_operations::lookup::{Locate, Reference, Source};
-use etcdr_operations::platform::LocalControlPlane;
+use etcdr_backup::archive::FoundPoint;
+use etcdr_backup::get::Check;
+use etcdr_backup::lookup::{Locate, Reference, Source};
+use etcdr_platform::LocalControlPlane;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::PLAIN_KEYS;
 use etcdr_restore_engine::plan::Selection;
@@ -17,6 +16,7 @@ use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::{Comparison, KindChanges, ObjectDifference, OmittedDifferences};
 use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{NoticeKind, Revision, SnapshotId, escape};
+use etcdr_undo::diff::{self, Detail, DiffRules, Differences};
 
 use super::objects;
 use crate::failure::{Failure, FailureContext as _, Result};

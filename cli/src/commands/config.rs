@@ -4,13 +4,13 @@ mod example;
 
 use std::path::Path;
 
-use etcdr_operations::doctor;
-use etcdr_operations::reports::upkeep::{self, UpkeepReader};
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::reports::upkeep::{self, UpkeepReader};
 use etcdr_schemas::config::{Config, Problem, SettingOverride};
 use etcdr_schemas::report::{Checked, ConfigCheckReport};
 use etcdr_schemas::secrets::hide_in_setting;
 use etcdr_schemas::{ExitCode, NoticeKind};
+use etcdr_setup::settings::Settings;
+use etcdr_upkeep::doctor;
 
 use crate::failure::Result;
 use crate::options::Global;
@@ -134,7 +134,7 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
             let has_member = report.checks.iter().any(|check| check.name == "etcd.members");
             if is_healthy && has_member && !crate::environment::is_systemd_offline() {
                 let endpoint = &settings.config.etcd.endpoint;
-                etcdr_operations::platform::systemd::units::bootstrap_note(
+                etcdr_platform::systemd::units::bootstrap_note(
                     endpoint,
                     &super::agent::host_name(),
                 )

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 
 use chrono::{DateTime, TimeDelta, Utc};
 use clap::ArgGroup;
-use etcdr_operations::copy::{
-    Copied, CopyChanges, CopyContext, CopyFiles, CopyRequest, Survey, Wanted,
-};
-use etcdr_operations::exit_code;
-use etcdr_operations::setup::alias::{self, Relation};
-use etcdr_operations::setup::{key_pairs, trust};
 use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::config::Period;
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopySet};
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind, SnapshotId};
+use etcdr_setup::alias::{self, Relation};
+use etcdr_setup::{key_pairs, trust};
+use etcdr_upkeep::copy::{
+    Copied, CopyChanges, CopyContext, CopyFiles, CopyRequest, Survey, Wanted,
+};
+use etcdr_upkeep::exit_code;
 
 use super::rerun::require_clear_period;
 use crate::exit::CliError;
@@ -342,7 +342,7 @@ async fn reject_self_copy(global: &Global, from: &CopySource<'_>, to: &Repositor
         };
     let location = to.location().to_string();
     if is_same_repository {
-        Err(etcdr_operations::Error::CopyIntoItself { location }.into())
+        Err(etcdr_upkeep::Error::CopyIntoItself { location }.into())
     } else {
         Ok(())
     }

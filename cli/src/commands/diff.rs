@@ -1,16 +1,16 @@
 //! `etcdr diff`: shows what has changed, and how to take it back.
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::diff::{self, ArchivedWrites, DiffRules, Differences, UndeleteGroup};
-use etcdr_operations::exit_code;
-use etcdr_operations::get::Check;
-use etcdr_operations::lookup::Reference;
-use etcdr_operations::lookup::keyspace::Keyspace;
-use etcdr_operations::revert::recent::RecentChangesQuery;
+use etcdr_backup::get::Check;
+use etcdr_backup::lookup::Reference;
+use etcdr_backup::lookup::keyspace::Keyspace;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::report::DiffReport;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
+use etcdr_undo::diff::{self, ArchivedWrites, DiffRules, Differences, UndeleteGroup};
+use etcdr_undo::revert::recent::RecentChangesQuery;
+use etcdr_upkeep::exit_code;
 
 use super::objects::ObjectFlags;
 use super::point_pair::{self, EncryptionFlag, point_or_object};

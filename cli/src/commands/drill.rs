@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use etcdr_operations::drill::defects::{self, Defect, DefectFacts};
-use etcdr_operations::drill::{
+use etcdr_recovery::drill::defects::{self, Defect, DefectFacts};
+use etcdr_recovery::drill::{
     self, Caller, Choice, DrillRequest, DrillResult, EtcdChoice, ExpectedPrefix, Limits, Probes,
 };
-use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::DrillsConfig;
 use etcdr_schemas::report::{DefectOutcome, DrillDefects, DrillScenario};
 use etcdr_schemas::units::{Size, UnitError};
 use etcdr_schemas::{ExitCode, NoProgress, TargetVersion};
+use etcdr_setup::support::stop::StopFlag;
 
 use self::reports::ReportFlags;
 use crate::failure::{Failure, Result};

@@ -4,12 +4,11 @@ use std::path::PathBuf;
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use etcdr_operations::Error;
-use etcdr_operations::setup::write_condition::unconditional_note;
-use etcdr_operations::setup::{alias, trust};
 use etcdr_repository::{Error as RepositoryError, Recipients, Repository, WriteCondition};
 use etcdr_schemas::report::InitReport;
 use etcdr_schemas::{ExitCode, Message, NoticeKind, Subcommand, message};
+use etcdr_setup::write_condition::unconditional_note;
+use etcdr_setup::{Error, alias, trust};
 
 use crate::exit::CliError;
 use crate::failure::{FailureContext as _, Result};

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::lookup::Reference;
-use etcdr_operations::salvage;
+use etcdr_backup::lookup::Reference;
+use etcdr_recovery::{inspect, salvage};
 use etcdr_restore_engine::inspect::Options;
 use etcdr_schemas::report::WithAssumptions;
 use etcdr_schemas::report::inspect::{Form, InspectReport};
@@ -136,10 +136,8 @@ impl Args {
             .await?
             .value;
         let wal_dir = self.wal_dir.clone();
-        Ok(lookup
-            .resolver
-            .inspect(source, options, wal_dir, &scratch::create_file_in_temp_dir)
-            .await?)
+        let new_file = &scratch::create_file_in_temp_dir;
+        Ok(inspect::source(&lookup.resolver, source, options, wal_dir, new_file).await?)
     }
 
     /// Parses the target as an existing path or, if a repository is set, as a snapshot name.

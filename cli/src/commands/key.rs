@@ -3,10 +3,10 @@
 mod change;
 mod rotate;
 
-use etcdr_operations::keys;
-use etcdr_operations::setup::trust;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{KeyListReport, KeyTestReport};
+use etcdr_setup::trust;
+use etcdr_upkeep::keys;
 
 use crate::exit::CliError;
 use crate::failure::Result;

@@ -5,13 +5,13 @@ use std::time::Duration;
 use std::{fs, io, process};
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::keys::{drop_earlier_key, replace_signing_key};
 use etcdr_repository::keys::{self, AgePair};
 use etcdr_repository::sign;
 use etcdr_restore_engine::{durable, outfile};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::Period;
 use etcdr_schemas::report::KeygenReport;
+use etcdr_upkeep::keys::{drop_earlier_key, replace_signing_key};
 
 use super::rerun::require_clear_period;
 use crate::exit::CliError;
@@ -131,7 +131,7 @@ impl Args {
 
 fn change_signing_keys(
     dir: &Path,
-    change: impl FnOnce() -> Result<Vec<PathBuf>, etcdr_operations::Error>,
+    change: impl FnOnce() -> Result<Vec<PathBuf>, etcdr_upkeep::Error>,
 ) -> Result<KeygenReport> {
     let recipient = read_public_key(dir, "recipient.txt")?;
     let files = change()?.iter().map(|path| path.display().to_string()).collect();

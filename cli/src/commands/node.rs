@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use etcdr_agent::{DesiredState, Notice, Supervisor};
 use etcdr_node::{Error as NodeError, EtcdBinary, HelperProcess, SpawnOptions};
-use etcdr_operations::node::etcd_settings::EtcdSettings;
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::support::stop::StopFlag;
+use etcdr_recovery::node::etcd_settings::EtcdSettings;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::{NodeConfig, Problem};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::stop::StopFlag;
 use sd_notify::NotifyState;
 use tokio::sync::{oneshot, watch};
 

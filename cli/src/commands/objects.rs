@@ -2,17 +2,17 @@
 
 use std::path::Path;
 
-use etcdr_operations::get::{ChosenKeyspace, FoundKeys};
-use etcdr_operations::lookup::keyspace::{KeyMatches, Values};
-use etcdr_operations::platform::LocalControlPlane;
-use etcdr_operations::platform::layout::DATABASE;
-use etcdr_operations::support::at_rest::EncryptionConfig;
+use etcdr_backup::get::{ChosenKeyspace, FoundKeys};
+use etcdr_backup::lookup::keyspace::{KeyMatches, Values};
+use etcdr_platform::LocalControlPlane;
+use etcdr_platform::layout::DATABASE;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{
     AmbiguousKind, InvalidNames, LabelSelector, ObjectName, Selector,
 };
 use etcdr_schemas::report::UnreadRevisions;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
+use etcdr_setup::support::at_rest::EncryptionConfig;
 
 use super::choice::refuse_name;
 use super::rerun::CommandLine;
@@ -143,7 +143,7 @@ impl ObjectFlags {
     /// Adds a command for each meaning to the error for a name that is also a kind. Returns
     /// other errors unchanged.
     pub(super) fn explain_ambiguous_name(&self, failure: Failure) -> Failure {
-        let Some(etcdr_operations::Error::Ambiguous(AmbiguousKind::NameIsKind {
+        let Some(etcdr_backup::Error::Ambiguous(AmbiguousKind::NameIsKind {
             as_names,
             as_kinds,
             ..
@@ -207,7 +207,7 @@ pub(super) async fn open_backup_keyspace(
 
     let new_file = &scratch::create_file_in_temp_dir;
     let resolution = Box::pin(lookup.resolver.choose_keyspace(&reference, new_file)).await;
-    if let Err(etcdr_operations::Error::AmbiguousName(ambiguity)) = &resolution.result {
+    if let Err(etcdr_backup::Error::AmbiguousName(ambiguity)) = &resolution.result {
         return Err(refuse_name(ambiguity, "restore from", command));
     }
     let resolved = lookup.report_resolution(&reference, resolution).await?;
@@ -303,7 +303,7 @@ pub(super) fn similar_names_suffix(search: &KeyMatches) -> String {
 /// Returns the encryption configurations that a search of the saved host files has found. If the
 /// search failed, prints a note and returns none.
 pub(super) fn saved_configs_or_note(
-    result: Result<Vec<EncryptionConfig>, etcdr_operations::Error>,
+    result: Result<Vec<EncryptionConfig>, impl std::fmt::Display>,
 ) -> Vec<EncryptionConfig> {
     result.unwrap_or_else(|error| {
         let text = format!("cannot search the saved host files for the key: {error}");

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::drill::open::{self, ApiServerRequest, OpenRequest};
-use etcdr_operations::drill::{Caller, EtcdChoice};
-use etcdr_operations::support::stop::{Interrupted, StopFlag};
+use etcdr_recovery::drill::open::{self, ApiServerRequest, OpenRequest};
+use etcdr_recovery::drill::{Caller, EtcdChoice};
 use etcdr_schemas::message::quote;
 use etcdr_schemas::report::OpenReport;
 use etcdr_schemas::{ExitCode, NoticeKind};
+use etcdr_setup::support::stop::{Interrupted, StopFlag};
 
 use super::objects;
 use crate::exit::CliError;

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_operations::diff::{Detail, DiffRules, UndecryptedValues, stale_archive_warning};
-use etcdr_operations::lookup::Reference;
-use etcdr_operations::lookup::keyspace::{self, Keyspace};
-use etcdr_operations::platform::LocalControlPlane;
-use etcdr_operations::revert::Commands;
+use etcdr_backup::lookup::Reference;
+use etcdr_backup::lookup::keyspace::{self, Keyspace};
+use etcdr_platform::LocalControlPlane;
 use etcdr_schemas::{Notice, NoticeKind};
+use etcdr_undo::diff::{Detail, DiffRules, UndecryptedValues, stale_archive_warning};
+use etcdr_undo::revert::Commands;
 
 use super::objects::{self, ObjectFlags};
 use crate::exit::CliError;

@@ -1,7 +1,7 @@
 //! The text that `recover` and `agent install` share: progress, findings and steps for hosts.
 
-use etcdr_operations::support::wait::Event;
 use etcdr_schemas::report::RecoverInstruction;
+use etcdr_setup::support::wait::Event;
 
 use crate::{output, text_wrap};
 

@@ -3,9 +3,6 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use etcdr_operations::exit_code;
-use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
-use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_schemas::config::Period;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -13,6 +10,9 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::units::{Size, Span, format_bytes};
 use etcdr_schemas::{ExitCode, NoticeKind};
+use etcdr_setup::trust::memory::Memory;
+use etcdr_upkeep::exit_code;
+use etcdr_upkeep::prune::{self, Mode, Rules, WhenFull};
 
 use super::rerun::require_clear_period;
 use crate::failure::{Failure, Result};

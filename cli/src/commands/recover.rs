@@ -10,15 +10,15 @@ use std::time::Instant;
 
 use clap::ArgGroup;
 use etcdr_agent::admin::{Client, Credentials};
-use etcdr_operations::lookup::PendingChoice;
-use etcdr_operations::platform::MANIFESTS;
-use etcdr_operations::recover::{
+use etcdr_backup::lookup::PendingChoice;
+use etcdr_host::recover::{
     self, Action, AgentFailure, Context, JoinOptions, LeaseChoice, Mode, Outcome, Request,
 };
-use etcdr_operations::support::stop::StopFlag;
+use etcdr_platform::MANIFESTS;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::{ExitCode, NoProgress, Notice, Revision};
+use etcdr_setup::support::stop::StopFlag;
 use futures_util::FutureExt as _;
 use login::LoginFlags;
 

@@ -6,13 +6,13 @@ mod deletions;
 use std::path::PathBuf;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::losses;
-use etcdr_operations::setup::trust::memory::{Memory, Missing};
-use etcdr_operations::setup::trust::recipients::{Anchor, PinState};
-use etcdr_operations::setup::trust::{self, Accepted, NotAccepted};
 use etcdr_repository::{InfoSignature, Recipients, Repository};
 use etcdr_schemas::report::{KnownRepository, RepositoryStateReport, SeenNewest};
 use etcdr_schemas::{ExitCode, HasNotices as _, SnapshotId, Subcommand, message};
+use etcdr_setup::trust::memory::{Memory, Missing};
+use etcdr_setup::trust::recipients::{Anchor, PinState};
+use etcdr_setup::trust::{self, Accepted, NotAccepted};
+use etcdr_upkeep::losses;
 
 use crate::exit::CliError;
 use crate::failure::Result;

@@ -13,17 +13,18 @@ use std::sync::Arc;
 
 use clap::ArgGroup;
 use content::ContentFlags;
-use etcdr_operations::archive::BuiltPoint;
-use etcdr_operations::lookup::{
-    BuildOptions, Choice, PendingChoice, Purpose, Reference, Resolution,
-};
-use etcdr_operations::restore::{self, Fallback, OpenedSource, PlannedRestore};
-use etcdr_operations::support::stop::StopFlag;
-use etcdr_operations::{Error, exit_code};
+use etcdr_backup::Error as BackupError;
+use etcdr_backup::archive::BuiltPoint;
+use etcdr_backup::lookup::{BuildOptions, Choice, PendingChoice, Purpose, Reference, Resolution};
+use etcdr_recovery::Error;
+use etcdr_recovery::restore::{self, Fallback, OpenedSource, PlannedRestore};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::{Bump, FileOwner, RestoreOptions};
+use etcdr_schemas::Diagnose;
 use etcdr_schemas::report::{History, RestorePlan, Salvage, SalvageBase, WithAssumptions};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, TargetVersion};
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_upkeep::exit_code;
 use replay::ReplayFlags;
 use targets::{RestoreMembership, TargetFlags};
 use tokio::time::Instant;
@@ -350,7 +351,8 @@ impl Args {
                 source.name = failed;
             }
             let scratch_dir = std::env::temp_dir();
-            if let Some(error) = failure.downcast_ref().filter(|_| self.fallback)
+            if self.fallback
+                && let Some(error) = operation_error(&failure)
                 && source.step_back(&global.settings, error, &scratch_dir, context::now()).await?
             {
                 continue;
@@ -545,7 +547,9 @@ impl Args {
         // On success, the notices are printed later, together with the plan's notices.
         let (opened, built) = match opened.await {
             Ok(opened) => opened,
-            Err(error @ Error::AmbiguousName(_)) => return Err(with_choices(error, "restore")),
+            Err(error @ Error::Backup(BackupError::AmbiguousName(_))) => {
+                return Err(with_choices(error, "restore"));
+            }
             Err(error) => {
                 output::print_notices(&notices, global.quiet);
                 return Err(error.into());
@@ -615,7 +619,7 @@ fn unit_note(plan: &RestorePlan) -> Option<Notice> {
     let data_dir =
         member.data_dir.as_deref().filter(|_| !crate::environment::is_systemd_offline())?;
     let wal_dir = member.wal_dir.as_deref().map(Path::new);
-    etcdr_operations::platform::systemd::units::restore_note(
+    etcdr_platform::systemd::units::restore_note(
         data_dir.as_ref(),
         wal_dir,
         &super::agent::host_name(),
@@ -626,4 +630,15 @@ fn unit_note(plan: &RestorePlan) -> Option<Notice> {
 fn replay_left_source_unchanged(salvage: &Salvage) -> bool {
     matches!(salvage.base, SalvageBase::Database | SalvageBase::Snapshot)
         && salvage.revision == salvage.base_revision
+}
+
+/// Returns the error if an operation has failed, rather than a check of the command line.
+fn operation_error(failure: &Failure) -> Option<&(dyn Diagnose + Sync + 'static)> {
+    if let Some(error) = failure.downcast_ref::<Error>() {
+        return Some(error);
+    }
+    if let Some(error) = failure.downcast_ref::<BackupError>() {
+        return Some(error);
+    }
+    Some(failure.downcast_ref::<etcdr_setup::Error>()?)
 }

@@ -4,13 +4,13 @@ use std::io::IsTerminal as _;
 use std::path::PathBuf;
 
 use clap::builder::NonEmptyStringValueParser;
-use etcdr_operations::exit_code;
-use etcdr_operations::get::ChosenKeyspace;
-use etcdr_operations::revert::{self, RevertCommand};
+use etcdr_backup::get::ChosenKeyspace;
 use etcdr_revert::{Kubeconfig, Writers};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::RevertReport;
 use etcdr_schemas::units::Span;
+use etcdr_undo::revert::{self, RevertCommand};
+use etcdr_upkeep::exit_code;
 
 use super::choice::refuse_name;
 use super::objects::ObjectFlags;
@@ -171,11 +171,11 @@ impl Args {
         let [from_keys, to_keys] =
             lookup.resolver.choose_pair_of_keyspaces([&from, &to], new_file).await;
 
-        if let Err(etcdr_operations::Error::AmbiguousName(ambiguity)) = &from_keys.result {
+        if let Err(etcdr_backup::Error::AmbiguousName(ambiguity)) = &from_keys.result {
             let line = CommandLine::current().without_first_argument();
             return Err(refuse_name(ambiguity, "revert from", &line));
         }
-        if let Err(etcdr_operations::Error::AmbiguousName(ambiguity)) = &to_keys.result {
+        if let Err(etcdr_backup::Error::AmbiguousName(ambiguity)) = &to_keys.result {
             let line = CommandLine::current().without_second_point(to_name.is_some());
             return Err(refuse_name(ambiguity, "revert up to", &line));
         }

@@ -11,8 +11,8 @@ mod show;
 mod status;
 
 use clap::Subcommand;
-use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::ExitCode;
+use etcdr_setup::support::stop::StopFlag;
 pub(super) use import::import_snapshot_file;
 pub(super) use save::{StoringFlags, report_saved_snapshot, try_save_snapshot};
 

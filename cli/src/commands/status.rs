@@ -10,15 +10,15 @@ use etcdr_agent::format::{
     last_passed_drill, moment, relative, seconds, span, stored_size, upkeep_run,
 };
 use etcdr_agent::status::health;
-use etcdr_operations::maintenance::reclaim::describe_filling_kind;
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepOutcome, UpkeepTask,
 };
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_upkeep::maintenance::reclaim::describe_filling_kind;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -2,14 +2,15 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::archive::{self, Gaps, PointName, SurveyedTimeline};
-use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::support::stop::StopFlag;
-use etcdr_operations::{Error, exit_code};
+use etcdr_backup::Error;
+use etcdr_backup::archive::{self, Gaps, PointName, SurveyedTimeline};
 use etcdr_repository::Identities;
 use etcdr_schemas::report::{StreamPart, StreamReport};
 use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{ExitCode, NoticeKind};
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_upkeep::exit_code;
 
 use crate::failure::Result;
 use crate::options::Global;

@@ -1,8 +1,8 @@
 //! `etcdr timeline`: lists the recovery points of a cluster.
 
-use etcdr_operations::archive;
-use etcdr_operations::list::timeline;
-use etcdr_operations::reports::drills;
+use etcdr_backup::archive;
+use etcdr_backup::list::timeline;
+use etcdr_backup::reports::drills;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{PeriodKind, TimelinePeriod, TimelineReport};
 use etcdr_schemas::units::format_point_time;

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use clap::ArgMatches;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::parser::ValueSource;
-use etcdr_operations::install::upkeep::{self, Request};
-use etcdr_operations::support::wait::Event;
+use etcdr_host::install::upkeep::{self, Request};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::{UpkeepInstallReport, UpkeepTask};
 use etcdr_schemas::units::Span;
+use etcdr_setup::support::wait::Event;
 
 use super::agent::install::new_context;
 use super::progress_text::{format_list_item, print_recovery_event, render_instructions};

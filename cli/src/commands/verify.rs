@@ -4,12 +4,13 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use clap::builder::PossibleValue;
-use etcdr_operations::lookup::{BuildOptions, Purpose, Query, Reference, Source};
-use etcdr_operations::support::stop::StopFlag;
-use etcdr_operations::{Error, exit_code, verify};
+use etcdr_backup::lookup::{BuildOptions, Purpose, Query, Reference, Source};
+use etcdr_backup::{Error, verify};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{FileState, Finding, History, Level, VerifyReport};
 use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_upkeep::exit_code;
 
 use super::drill;
 use crate::exit::CliError;
@@ -248,7 +249,7 @@ impl Args {
 
         let lacks_key = matches!(
             failure.downcast_ref(),
-            Some(Error::Repository(NoIdentity { .. } | WrongIdentity { .. }))
+            Some(etcdr_setup::Error::Repository(NoIdentity { .. } | WrongIdentity { .. }))
         );
         let is_snapshot = |name| !Query::new(name, self.point.snapshot_only).is_point_in_time();
         if lacks_key

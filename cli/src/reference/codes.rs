@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
-use etcdr_operations::audit::kinds;
 use etcdr_schemas::report::undelete::{ClusterRelation, ReasonCode};
 use etcdr_schemas::report::{HealthState, ProblemKind, SalvageBase};
 use etcdr_schemas::{NodePhase, NoticeKind};
+use etcdr_upkeep::audit::kinds;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -69,7 +69,8 @@ fn drill_checks() -> String {
 }
 
 fn audit_findings() -> String {
-    let constants = read_constants(&["crates/upkeep/src/audit/kinds.rs", "crates/backup/src/verify.rs"]);
+    let constants =
+        read_constants(&["crates/upkeep/src/audit/kinds.rs", "crates/backup/src/verify.rs"]);
     let rows = kinds::ALL.iter().map(|kind| {
         let constant = constants.iter().find(|it| it.code == kind.code).expect(kind.code);
         row(kind.code, &[&name(&kind.severity), constant.meaning()])

@@ -12,13 +12,13 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::stream::as_snapshot_file;
 use etcdr_schemas::manifest::FilesArchive;
 use etcdr_schemas::{ClusterName, Progress, Revision, RunningSha256, Sha256Digest, SnapshotId};
+use etcdr_setup::support::stop::StopFlag;
 pub use live::{LiveRequest, SavedLive, live};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
 use crate::archive::{BuiltPoint, FoundPoint};
 use crate::lookup::{Choice, Source};
-use crate::support::stop::StopFlag;
 
 mod live;
 
@@ -53,7 +53,7 @@ impl Destination {
     }
 
     /// Returns the path of the file, or `None` for a stream.
-    pub(crate) fn path(&self) -> Option<&Path> {
+    pub fn path(&self) -> Option<&Path> {
         match &self.0 {
             ExportSink::NewFile(path) | ExportSink::ReplacedFile(path) => Some(path),
             ExportSink::Stream(_) => None,
@@ -196,7 +196,7 @@ pub async fn snapshot(
 }
 
 /// Writes a snapshot file or a raw database that was made from the snapshot `id`.
-pub(crate) async fn local_file(
+pub async fn local_file(
     path: &Path,
     id: SnapshotId,
     Destination(sink): Destination,

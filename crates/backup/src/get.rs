@@ -10,15 +10,16 @@ use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_restore_engine::scan::Unread;
 use etcdr_schemas::report::{FileState, Level};
 use etcdr_schemas::{Diagnose as _, ExitCode, NoProgress, Notice, NoticeKind, Progress};
+use etcdr_setup::backup_cache::is_unreadable_object;
+use etcdr_setup::support::file_stamp::FileStamp;
+use etcdr_setup::{Error as SetupError, OperationError as _};
 
 use crate::archive::{FoundPoint, MakeFile};
-use crate::backup_cache::is_unreadable_object;
 use crate::lookup::depth::{Locate, Verify};
 use crate::lookup::keyspace::{KeyMatches, Keyspace, Values};
 use crate::lookup::local::{PlainDatabaseFile, database_path, wal_notices};
 use crate::lookup::query::describe_point_in_time;
 use crate::lookup::{Reference, Resolution, Resolver, Source};
-use crate::support::file_stamp::FileStamp;
 use crate::{Error, verify};
 
 /// What is verified when a keyspace is opened. Every read verifies the stored data that it touches.
@@ -292,7 +293,10 @@ fn needs_fallback(result: &Result<FoundKeys, Error>, is_point_in_time: bool) -> 
 /// because any of the keys could then be wrong.
 fn is_base_snapshot_unreadable(error: &Error) -> bool {
     let Error::Damaged { source, .. } = error else { return false };
-    matches!(**source, Error::Engine(EngineError::Read { .. } | EngineError::Page { .. }))
+    matches!(
+        **source,
+        Error::Setup(SetupError::Engine(EngineError::Read { .. } | EngineError::Page { .. }))
+    )
 }
 
 /// Verifies a plain snapshot file against the checksum at its end, if it has one.

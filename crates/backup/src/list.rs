@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
+use etcdr_platform::saved_search::{FileSaver, FileSavers};
 use etcdr_repository::{
     Candidate, Clusters, Error, HoldState, Inventory, Lineages, ListingScope, Loss, PublicKey,
     Repository, SnapshotTime, VerificationStatus, newest,
@@ -11,12 +12,11 @@ use etcdr_repository::{
 use etcdr_schemas::manifest::{ImageKind, Manifest};
 use etcdr_schemas::report::{SnapshotList, SnapshotSummary, Unusable};
 use etcdr_schemas::{ClusterName, Notice, NoticeKind, RaftIndex, Revision, SnapshotId};
+use etcdr_setup::trust::memory::{Memory, Missing};
 use futures_util::future::join4;
 
 use crate::archive;
-use crate::platform::saved_search::{FileSaver, FileSavers};
 use crate::reports::{audits, drills};
-use crate::setup::trust::memory::{Memory, Missing};
 
 pub mod timeline;
 

@@ -17,25 +17,25 @@ use etcdr_repository::{Identities, Repository, SnapshotName, temporary_key, unpa
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::temporary::TemporaryKey;
 use etcdr_schemas::{Notice, NoticeKind, Progress, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::download_cache::with_cache;
+use etcdr_setup::support::skipped::is_about_skipped_data;
+use etcdr_setup::trust::memory::Memory;
 
 use crate::Error;
 use crate::archive::Finder;
 use crate::lookup::files::{FetchedFile, Fetcher, FileRepository};
-use crate::setup::settings::Settings;
-use crate::setup::trust::memory::Memory;
-use crate::support::download_cache::with_cache;
-use crate::support::skipped::is_about_skipped_data;
 
 pub(crate) mod anomalies;
 mod checked;
 mod choice;
 pub mod data_loss;
-pub(crate) mod depth;
+pub mod depth;
 pub mod files;
 pub mod keyspace;
-pub(crate) mod local;
+pub mod local;
 pub(crate) mod query;
-pub(crate) mod records;
+pub mod records;
 pub mod replicas;
 mod selection;
 mod signatures;
@@ -44,11 +44,11 @@ pub use checked::{LeftBehind, Lookup};
 pub use choice::{Ambiguity, Choice, PendingChoice};
 use depth::Depth;
 pub use depth::{BuildOptions, Locate, Purpose};
-pub(crate) use local::{database_path, snapshot_in_backup_directory, wal_notices};
-pub(crate) use query::base_snapshot_warnings;
+pub use local::{database_path, snapshot_in_backup_directory, wal_notices};
+pub use query::base_snapshot_warnings;
 pub use query::{Query, Stored, StoredSnapshot, find_snapshot};
 pub use selection::Selection;
-pub(crate) use selection::select_repository;
+pub use selection::select_repository;
 pub use signatures::{NO_PUBLIC_KEY, Unverified};
 
 /// A recovery point as the user specified it.
@@ -119,11 +119,14 @@ impl OpenRepository {
     /// Loads the decryption keys only for a point in time, so that snapshots can be checked without
     /// a key.
     fn load_identities_for(&self, query: &Query<'_>) -> Result<Identities, Error> {
-        if query.is_point_in_time() { self.settings.identities() } else { Ok(Identities::none()) }
+        if !query.is_point_in_time() {
+            return Ok(Identities::none());
+        }
+        Ok(self.settings.identities()?)
     }
 
     /// Makes the passes of a read-only command share one download, through a cache in `dir`.
-    pub(crate) fn cached_in(&self, dir: &Path) -> Repository {
+    pub fn cached_in(&self, dir: &Path) -> Repository {
         with_cache(&self.repository, dir, 0)
     }
 
@@ -166,7 +169,6 @@ pub struct Resolver<'a> {
 impl Resolver<'_> {
     /// Resolves a reference for reading, and warns of the newer data that it leaves behind. `depth`
     /// is [`Locate`], or [`BuildOptions`] to also build the database of a point in time.
-    #[expect(private_bounds, reason = "other crates cannot add a depth")]
     pub async fn look_up<P, D: Depth<P>>(
         &self,
         reference: &Reference,
@@ -272,8 +274,8 @@ fn local_source<P>(path: &Path) -> Source<P> {
 
 impl Resolver<'_> {
     /// Loads the decryption keys if the file at `path` is encrypted.
-    pub(crate) fn load_identities_for(&self, path: &Path) -> Result<Identities, Error> {
-        unpack::identities_for(path, || self.settings.identities())
+    pub fn load_identities_for(&self, path: &Path) -> Result<Identities, Error> {
+        Ok(unpack::identities_for(path, || self.settings.identities())?)
     }
 }
 

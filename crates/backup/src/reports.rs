@@ -17,7 +17,7 @@ mod spoiled;
 pub mod upkeep;
 
 /// A report that can be stored in a repository.
-pub(crate) trait PersistedReport: Named + Serialize + DeserializeOwned {
+pub trait PersistedReport: Named + Serialize + DeserializeOwned {
     /// The type that identifies the report in its object key.
     type Name: ReportName;
 
@@ -28,7 +28,7 @@ pub(crate) trait PersistedReport: Named + Serialize + DeserializeOwned {
 /// The location for which a report was written. A report that is found in any other location is
 /// rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ReportLocation<'a, N> {
+pub struct ReportLocation<'a, N> {
     pub(crate) name: N,
     pub(crate) cluster: &'a ClusterName,
     pub(crate) repository_id: &'a str,
@@ -36,7 +36,7 @@ pub(crate) struct ReportLocation<'a, N> {
 
 /// The reason why a stored report cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReportReadError {
+pub enum ReportReadError {
     /// The report could not be read from the storage backend.
     #[error(transparent)]
     Store(RepositoryError),
@@ -65,7 +65,7 @@ impl From<RepositoryError> for ReportReadError {
 ///
 /// # Errors
 /// Fails if the report cannot be serialized or stored.
-pub(crate) async fn write<R: PersistedReport>(
+pub async fn write<R: PersistedReport>(
     repository: &Repository,
     report: R,
     signing_key: Option<&SigningKey>,
@@ -82,7 +82,7 @@ pub(crate) async fn write<R: PersistedReport>(
 ///
 /// The report must belong at this location, and must be signed if any public key is configured.
 /// Signatures are checked against the repository's public key and `extra_keys`.
-pub(crate) async fn read<R: PersistedReport>(
+pub async fn read<R: PersistedReport>(
     repository: &Repository,
     cluster: &ClusterName,
     name: R::Name,

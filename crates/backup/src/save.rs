@@ -11,6 +11,7 @@ pub use attempt::{may_retry, unsigned_warning};
 use chrono::{DateTime, Utc};
 use comparison::{HashComparison, PreviousHashComparison};
 use etcdr_node::ConnectOptions;
+use etcdr_platform::collection::FileSelection;
 use etcdr_repository::{
     Committed, Predecessors, ProvenImage, Recipients, Repository, SealOptions, SigningKey,
     Succession,
@@ -27,6 +28,9 @@ use etcdr_schemas::manifest::{self, FilesArchive, ImageKind, Manifest, Source as
 use etcdr_schemas::{
     ClusterName, MemberId, Message, Notice, NoticeKind, Progress, SnapshotId, Subcommand, message,
 };
+use etcdr_setup::Clock;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::schedule::in_window;
 use futures_util::future::BoxFuture;
 pub use hash_requests::hash_at;
 use health::ClusterHealth;
@@ -40,18 +44,15 @@ use source::SourceMember;
 use timelines::ObservedTimelines;
 use tokio::time::Instant;
 
-use crate::platform::collection::FileSelection;
+use crate::Error;
 use crate::save::ancestor::AncestorCheck;
-use crate::setup::settings::Settings;
-use crate::support::schedule::in_window;
-use crate::{Clock, Error};
 
 mod agreement;
 pub mod ancestor;
 mod attempt;
 mod comparison;
 mod hash_requests;
-pub(crate) mod health;
+pub mod health;
 pub mod host_files;
 pub mod import;
 pub(crate) mod ingest;
@@ -59,13 +60,13 @@ mod lineage;
 pub(crate) mod member_records;
 mod pace;
 pub(crate) mod policy;
-pub(crate) mod query;
+pub mod query;
 pub mod quorum;
-pub(crate) mod source;
+pub mod source;
 pub(crate) mod timeline_answers;
 mod timelines;
-pub(crate) mod v2_store;
-pub(crate) mod watch_gate;
+pub mod v2_store;
+pub mod watch_gate;
 
 /// The parameters of [`save`].
 pub struct SaveRequest {

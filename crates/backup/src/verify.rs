@@ -31,7 +31,7 @@ use crate::archive::BuiltPoint;
 use crate::lookup::anomalies::{self, SnapshotAnomaly};
 
 mod local_results;
-pub(crate) mod restorable;
+pub mod restorable;
 pub(crate) mod source;
 
 /// The maximum number of threads that check a database. More threads would be limited by memory
@@ -87,9 +87,9 @@ const fn corruption_finding_kind(code: &'static str) -> FindingKind {
 }
 
 /// The manifest is unreadable or has an invalid signature.
-pub(crate) const MANIFEST_DAMAGED: FindingKind = changed_object_finding_kind("manifest.damaged");
+pub const MANIFEST_DAMAGED: FindingKind = changed_object_finding_kind("manifest.damaged");
 /// The stored object is missing or does not match the manifest.
-pub(crate) const OBJECT_DAMAGED: FindingKind = changed_object_finding_kind("object.damaged");
+pub const OBJECT_DAMAGED: FindingKind = changed_object_finding_kind("object.damaged");
 /// The snapshot data cannot be decrypted or decompressed, or does not match its checksum.
 pub const CONTENT_DAMAGED: FindingKind = corruption_finding_kind("content.damaged");
 /// The database in the snapshot cannot be read.
@@ -99,7 +99,7 @@ pub const DAMAGED_KINDS: [FindingKind; 4] =
     [MANIFEST_DAMAGED, OBJECT_DAMAGED, CONTENT_DAMAGED, STRUCTURE_DAMAGED];
 /// The previous manifest in the chain is missing or was replaced. The snapshot itself may still be
 /// intact.
-pub(crate) const CHAIN_BROKEN: FindingKind = FindingKind {
+pub const CHAIN_BROKEN: FindingKind = FindingKind {
     code: "manifest.chain.broken",
     severity: Severity::Warning,
     advice: "Find out who deleted or modified the previous manifest. This snapshot can still be \
@@ -119,7 +119,7 @@ pub const SUSPECT: FindingKind = FindingKind {
 };
 /// The snapshot follows a rollback, reset or fork, or has a lower revision than the previous one.
 /// In an audit, it becomes a notice when the alarm has cleared.
-pub(crate) const REVISION_BACK: FindingKind = FindingKind {
+pub const REVISION_BACK: FindingKind = FindingKind {
     code: "snapshot.revision.back",
     severity: Severity::Warning,
     advice: "Check whether the cluster was rolled back between the two snapshots, or whether two \
@@ -129,7 +129,7 @@ pub(crate) const REVISION_BACK: FindingKind = FindingKind {
 
 /// The revision in the snapshot's ID and manifest differs from the revision of its data (checked
 /// from level `structure`). The snapshot can still be restored.
-pub(crate) const REVISION_MISMATCH: FindingKind = FindingKind {
+pub const REVISION_MISMATCH: FindingKind = FindingKind {
     code: "manifest.revision",
     severity: Severity::Warning,
     advice: "Upgrade etcdr on the hosts that save snapshots, and take a new snapshot. Earlier \
@@ -139,7 +139,7 @@ pub(crate) const REVISION_MISMATCH: FindingKind = FindingKind {
 };
 
 /// The chunk checksums are missing or were modified. The snapshot can still be restored.
-pub(crate) const CHUNKS_UNUSABLE: FindingKind = FindingKind {
+pub const CHUNKS_UNUSABLE: FindingKind = FindingKind {
     code: "pieces.unusable",
     severity: Severity::Warning,
     advice: "Find out who modified or deleted the chunk list. The snapshot can still be restored. \
@@ -150,7 +150,7 @@ pub(crate) const CHUNKS_UNUSABLE: FindingKind = FindingKind {
 
 /// The host files are missing or were modified (checked from level `object`). etcd can still be
 /// restored.
-pub(crate) const FILES_UNUSABLE: FindingKind = FindingKind {
+pub const FILES_UNUSABLE: FindingKind = FindingKind {
     code: "files.unusable",
     severity: Severity::Warning,
     advice: "Take a new snapshot now. This snapshot can still restore etcd, but rebuilding a host \
@@ -161,7 +161,7 @@ pub(crate) const FILES_UNUSABLE: FindingKind = FindingKind {
 
 /// A deletion log page is ignored because it is corrupt, has a newer format, exceeds the page limit
 /// or, with `--public-key`, is unsigned.
-pub(crate) const LEDGER_UNREADABLE: FindingKind = FindingKind {
+pub const LEDGER_UNREADABLE: FindingKind = FindingKind {
     code: "ledger.unreadable",
     severity: Severity::Warning,
     advice: "If a newer version of etcdr wrote this page of the deletion log, upgrade etcdr. If \
@@ -392,7 +392,7 @@ fn manifest_chain_findings(chain: Chain, id: &SnapshotId) -> Vec<Finding> {
 }
 
 /// Creates the finding for an unusable page of the deletion log.
-pub(crate) fn deletion_log_page_finding(page: Unusable) -> Finding {
+pub fn deletion_log_page_finding(page: Unusable) -> Finding {
     let reason: String = page.reason.chars().take(400).collect();
     LEDGER_UNREADABLE.at(page.key, reason)
 }
@@ -538,7 +538,7 @@ pub async fn file(
 ///
 /// The file must be complete when `chunks` ends. It is read only if that one pass cannot show that
 /// the database is intact.
-pub(crate) async fn arriving_file(
+pub async fn arriving_file(
     path: &Path,
     chunks: impl Iterator<Item = io::Result<Bytes>> + Send + 'static,
     progress: &Arc<dyn Progress>,
@@ -569,7 +569,7 @@ pub(crate) async fn arriving_file(
 }
 
 /// Verifies the database that was built for a point in time. The replay has verified its content.
-pub(crate) async fn built_database(
+pub async fn built_database(
     built: &BuiltPoint,
     mut options: VerifyOptions,
     progress: impl Progress + 'static,

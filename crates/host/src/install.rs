@@ -10,14 +10,15 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use etcdr_platform::agent_config::CONFIG_PATH;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{InstallReport, StatusReport};
 use etcdr_schemas::{ClusterName, Notice};
+use etcdr_setup::Clock;
+use etcdr_setup::support::wait::Event;
 use futures_util::future::LocalBoxFuture;
 
-use crate::platform::agent_config::CONFIG_PATH;
-use crate::support::wait::Event;
-use crate::{Clock, Error};
+use crate::Error;
 
 mod access;
 mod changes;

@@ -17,14 +17,14 @@
 //! the request selects. It is *ordered* if the request has [`Mode::Execute`] and the facts raise no
 //! objection. Without that mode, a run changes nothing, and reports the commands for each host.
 
+use etcdr_platform::agent_config;
 use etcdr_repository::ReadMemory;
 use etcdr_schemas::report::RecoverReport;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind};
+use etcdr_setup::support::wait::Event;
 
 use crate::Error;
 use crate::error::recover::{RecoverError, wrap_error_after_changes};
-use crate::platform::agent_config;
-use crate::support::wait::Event;
 
 // Inputs and shared types.
 mod briefing;

@@ -52,7 +52,7 @@ impl Accounts {
 }
 
 /// Returns this host's `files` with their directories and the names of their owners.
-pub(crate) fn to_archive(files: Vec<HostFile>) -> HostArchive {
+pub fn to_archive(files: Vec<HostFile>) -> HostArchive {
     let parents: BTreeSet<_> =
         files.iter().flat_map(|file| file.path.ancestors().skip(1)).collect();
 

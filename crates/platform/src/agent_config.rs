@@ -3,16 +3,16 @@
 use std::path::Path;
 
 use etcdr_repository::{FileContent, HostFile};
+use etcdr_setup::support::text_file::read_text;
+use etcdr_setup::support::yaml_edit;
 use serde_json::Value;
 
-use crate::support::text_file::read_text;
-use crate::support::yaml_edit;
-
 pub(super) const CONFIG_DIR: &str = "/etc/etcdr";
-pub(crate) const CONFIG_PATH: &str = "/etc/etcdr/etcdr.yaml";
+/// The file in which `agent install` writes the agent's configuration.
+pub const CONFIG_PATH: &str = "/etc/etcdr/etcdr.yaml";
 /// The place where a recovery leaves the configuration for `agent install`. At its own path, it
 /// would make every command fail, because the secrets that it names are missing.
-pub(crate) const RESTORED_CONFIG_PATH: &str = "/etc/etcdr/etcdr.yaml.restored";
+pub const RESTORED_CONFIG_PATH: &str = "/etc/etcdr/etcdr.yaml.restored";
 /// The settings whose value can be a secret rather than the path of one.
 const SECRET_KEYS: [&str; 2] = ["watch.heartbeat_url", "restore.identities"];
 
@@ -27,7 +27,7 @@ fn find_alone(files: &mut [HostFile]) -> Option<&mut HostFile> {
 }
 
 /// Removes the secrets from the configuration, or all of its text if it cannot be edited.
-pub(crate) fn remove_secrets(files: &mut [HostFile]) {
+pub fn remove_secrets(files: &mut [HostFile]) {
     let Some(HostFile { content: FileContent::Bytes(bytes), .. }) = find_alone(files) else {
         return;
     };
@@ -52,12 +52,13 @@ pub(crate) fn prepare_for_restore(files: &mut Vec<HostFile>) {
     }
 }
 
-pub(crate) fn is_restored_config(file: &HostFile) -> bool {
+/// Returns `true` if `file` is the saved configuration of an agent, as a recovery writes it.
+pub fn is_restored_config(file: &HostFile) -> bool {
     file.path == Path::new(RESTORED_CONFIG_PATH)
 }
 
 /// Returns the restored configuration, if this host still lacks its agent.
-pub(crate) fn awaiting_installation() -> Option<Value> {
+pub fn awaiting_installation() -> Option<Value> {
     let restored = read_document(RESTORED_CONFIG_PATH)?;
     if read_document(CONFIG_PATH).is_some() {
         return None;

@@ -6,10 +6,10 @@ use std::{fs, io};
 
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::durable;
+use etcdr_setup::state::write_json;
 use serde::Serialize;
 
 use super::member_record::MemberRecord;
-use crate::setup::state::write_json;
 
 /// The content of the JSON file that is written next to the moved data.
 #[derive(Debug, Serialize)]

@@ -8,13 +8,13 @@ use super::saved::{find_saved_file, regular_file_content};
 
 /// Returns `true` if `files` have the certificate and the key of the Kubernetes cluster's CA.
 /// `published` is text that contains that certificate. Without it, the names decide.
-pub(crate) fn has_cluster_ca(files: &[HostFile], published: Option<&[u8]>) -> bool {
+pub fn has_cluster_ca(files: &[HostFile], published: Option<&[u8]>) -> bool {
     let published = published.map(String::from_utf8_lossy);
     files.iter().any(|file| is_cluster_ca(file, published.as_deref()) && has_key_of(file, files))
 }
 
 /// Returns `true` if `files` have the key with which the API server signs service account tokens.
-pub(crate) fn has_service_account_key(files: &[HostFile]) -> bool {
+pub fn has_service_account_key(files: &[HostFile]) -> bool {
     if let Some(pod) = find_pod(files, API_SERVER)
         && let Some(path) = pod.host_path_from_flag("service-account-signing-key-file")
     {

@@ -38,9 +38,11 @@ const HOST_NAME_FILE: &str = "/proc/sys/kernel/hostname";
 
 /// The host files that were read, and a warning for each file that was skipped.
 #[derive(Debug, Default)]
-pub(crate) struct CollectedHostFiles {
-    pub(crate) files: BTreeMap<PathBuf, HostFile>,
-    pub(crate) warnings: Vec<Notice>,
+pub struct CollectedHostFiles {
+    /// The files, by their absolute paths.
+    pub files: BTreeMap<PathBuf, HostFile>,
+    /// One warning for each file that was left out.
+    pub warnings: Vec<Notice>,
     /// The inode number and change time of each file, taken before it was read.
     inodes_and_ctimes: BTreeMap<PathBuf, (u64, i64, i64)>,
     /// The paths that have a warning.
@@ -54,7 +56,7 @@ pub(crate) struct CollectedHostFiles {
 /// If they include the static pod manifest of a control-plane component, the files that it names
 /// are read too, because they have no fixed paths. If they include etcd's systemd unit, so are its
 /// drop-ins, settings and certificates. The files of other components get the space that remains.
-pub(crate) fn collect(selection: FileSelection) -> CollectedHostFiles {
+pub fn collect(selection: FileSelection) -> CollectedHostFiles {
     let label = Path::new("the host files");
     match file_watch::access(Access::Read, label, move |_| Ok(read_all(&selection))) {
         Ok(collected) => collected,
@@ -136,7 +138,7 @@ fn sibling_link_target(link: &Path, target: &Path) -> Option<PathBuf> {
 
 impl CollectedHostFiles {
     /// Returns a value that changes with the files and reveals nothing about their contents.
-    pub(crate) fn fingerprint(&self) -> Sha256Digest {
+    pub fn fingerprint(&self) -> Sha256Digest {
         let mut text = Vec::new();
         for (path, (inode, seconds, nanoseconds)) in &self.inodes_and_ctimes {
             text.extend(path.as_os_str().as_encoded_bytes());
@@ -313,7 +315,8 @@ impl CollectedHostFiles {
     }
 }
 
-pub(crate) fn host_name() -> Option<String> {
+/// Returns the name of this host, or `None` if it cannot be read.
+pub fn host_name() -> Option<String> {
     // The agent's unit hides the kernel's settings.
     let text = match fs::read_to_string(HOST_NAME_FILE) {
         Ok(text) => text,

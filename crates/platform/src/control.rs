@@ -9,21 +9,21 @@ use async_trait::async_trait;
 use chrono::{DateTime, Utc};
 use etcdr_repository::HostFile;
 use etcdr_schemas::manifest::Member;
+use etcdr_setup::support::wait::EventCallback;
 
 use super::SavedFiles;
 use super::health::HostHealth;
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
-use crate::platform::steps::StepRecorder;
-use crate::support::wait::EventCallback;
+use crate::steps::StepRecorder;
 
 /// The time between SIGTERM and SIGKILL for etcd, which needs to flush its database.
 pub(super) const ETCD_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// The way that one host runs etcd. Every operation is safe to repeat.
 #[async_trait]
-pub(crate) trait Platform: Debug + Send + Sync {
+pub trait Platform: Debug + Send + Sync {
     // Settings.
 
     /// Returns the value of one of etcd's settings.
@@ -76,8 +76,10 @@ pub(crate) trait Platform: Debug + Send + Sync {
     /// sentence.
     async fn hold(&self, on_event: EventCallback<'_>) -> Result<String, Error>;
 
+    /// Returns `true` if a recovery keeps etcd from starting.
     fn is_held(&self) -> bool;
 
+    /// Returns `true` if a recovery keeps the API server from starting.
     fn is_api_server_held(&self) -> bool;
 
     /// Keeps etcd from bootstrapping with the `saved` settings that are about to be restored.
@@ -107,6 +109,7 @@ pub(crate) trait Platform: Debug + Send + Sync {
     /// Starts etcd again if it has exited. Returns an error if it keeps failing.
     async fn keep_running(&self) -> Result<(), Error>;
 
+    /// Returns `true` if etcd's process exists.
     async fn is_running(&self) -> bool;
 
     /// Returns the error for an etcd that did not become ready.
@@ -141,7 +144,7 @@ pub(crate) trait Platform: Debug + Send + Sync {
 
 /// The cluster that a host joins.
 #[async_trait]
-pub(crate) trait Admission: Sync {
+pub trait Admission: Sync {
     /// Adds a learner, starts it, and promotes it once it has caught up.
     async fn add_and_promote(&self, learner: &dyn Learner) -> Result<(), Error>;
 
@@ -154,20 +157,23 @@ pub(crate) trait Admission: Sync {
 
 /// An etcd that must be told which members its cluster has.
 #[async_trait]
-pub(crate) trait Learner: Sync {
+pub trait Learner: Sync {
     /// Starts etcd without data, as a new member of `initial_cluster`.
     async fn start_joining(&self, initial_cluster: &str) -> Result<(), Error>;
 }
 
 /// A member that has been confirmed to serve the expected cluster.
-pub(crate) struct Recovered<'a> {
+pub struct Recovered<'a> {
     /// `true` if the data may be older than what Kubernetes has cached.
-    pub(crate) is_kubernetes_restore: bool,
-    pub(crate) peers: Vec<&'a Member>,
+    pub is_kubernetes_restore: bool,
+    /// The members on other hosts.
+    pub peers: Vec<&'a Member>,
     /// The address that this recovery moves the member from.
-    pub(crate) moved_from: Option<IpAddr>,
+    pub moved_from: Option<IpAddr>,
     /// The certificates that this run has had issued.
-    pub(crate) reissued: &'a [PathBuf],
-    pub(crate) steps: &'a StepRecorder<'a>,
-    pub(crate) on_event: EventCallback<'a>,
+    pub reissued: &'a [PathBuf],
+    /// Records the steps for the report.
+    pub steps: &'a StepRecorder<'a>,
+    /// Receives the progress.
+    pub on_event: EventCallback<'a>,
 }

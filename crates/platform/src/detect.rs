@@ -4,8 +4,9 @@ use std::path::{Path, PathBuf};
 
 use etcdr_node::ConnectOptions;
 use etcdr_repository::HostFile;
+use etcdr_setup::settings::Settings;
 
-pub(crate) use super::kubeadm::host::MANIFESTS;
+pub use super::kubeadm::host::MANIFESTS;
 use super::kubeadm::pods::StaticPods;
 use super::layout::HostLayout;
 use super::member::LocalMember;
@@ -16,45 +17,49 @@ use super::systemd::units::{Unit, UnitProblem, UnitSearch, is_systemd_running};
 use super::unmanaged::{default_data_dir, guess_server};
 use super::{SavedFiles, k3s, kubeadm, observed, systemd};
 use crate::Error;
-use crate::setup::settings::Settings;
 
 const UNUSED_UNIT: &str =
     "it has no settings and no data. If it runs this member, name it with --unit";
 
 /// The places in which to look for a member.
 #[derive(Clone, Copy)]
-pub(crate) struct MemberSearch<'a> {
-    pub(crate) host_name: &'a str,
+pub struct MemberSearch<'a> {
+    /// The name that a member has by default.
+    pub host_name: &'a str,
     /// The directory of the static pod manifests, or `None` to ignore static pods.
-    pub(crate) manifests: Option<&'a Path>,
+    pub manifests: Option<&'a Path>,
     /// The criteria for a unit, or `None` to ignore systemd.
-    pub(crate) units: Option<UnitSearch<'a>>,
+    pub units: Option<UnitSearch<'a>>,
     /// The settings whose etcd credentials take precedence where a platform provides none.
-    pub(crate) settings: Option<&'a Settings>,
+    pub settings: Option<&'a Settings>,
     /// The record of this host's member, which takes precedence over its other files.
-    pub(crate) record: Option<&'a Record>,
+    pub record: Option<&'a Record>,
 }
 
 /// What the operator has said about this host's member.
 #[derive(Clone, Copy)]
-pub(crate) struct MemberHints<'a> {
-    pub(crate) manifests: &'a Path,
-    pub(crate) unit: Option<&'a str>,
-    pub(crate) data_dir: Option<&'a Path>,
+pub struct MemberHints<'a> {
+    /// The directory of the static pod manifests.
+    pub manifests: &'a Path,
+    /// The systemd unit that runs etcd.
+    pub unit: Option<&'a str>,
+    /// The member's data directory.
+    pub data_dir: Option<&'a Path>,
     /// `true` to treat this host as one without systemd.
-    pub(crate) is_offline: bool,
+    pub is_offline: bool,
 }
 
 /// The result of a search.
-pub(crate) struct Detection {
-    pub(crate) member: Option<LocalMember>,
+pub struct Detection {
+    /// This host's member, if one was found.
+    pub member: Option<LocalMember>,
     /// The reason why a unit that may run etcd cannot be used.
-    pub(crate) problem: Option<UnitProblem>,
+    pub problem: Option<UnitProblem>,
 }
 
 impl<'a> MemberSearch<'a> {
     /// Returns a search of this host.
-    pub(crate) fn on_this_host(
+    pub fn on_this_host(
         host_name: &'a str,
         settings: &'a Settings,
         hints: MemberHints<'a>,
@@ -77,7 +82,7 @@ impl<'a> MemberSearch<'a> {
     }
 
     /// Returns a search of the default places.
-    pub(crate) fn new(host_name: &'a str) -> Self {
+    pub fn new(host_name: &'a str) -> Self {
         let manifests = Some(Path::new(MANIFESTS));
         Self {
             host_name,
@@ -91,7 +96,7 @@ impl<'a> MemberSearch<'a> {
 
 /// Returns the member that a host's files describe. This is the only place that tells platforms
 /// apart.
-pub(crate) fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result<Detection, Error> {
+pub fn detect(search: MemberSearch<'_>, mut view: HostView<'_>) -> Result<Detection, Error> {
     match find_record(search, &mut view)? {
         Some(record) => {
             let member = observed::member(record, &configured_credentials(search)?);
@@ -133,14 +138,14 @@ fn names_other_unit(units: UnitSearch<'_>, record: &Record) -> bool {
 }
 
 /// Returns whether this host's disk has a member's settings, or `None` if that cannot be read.
-pub(crate) fn is_set_up(search: MemberSearch<'_>) -> Option<bool> {
+pub fn is_set_up(search: MemberSearch<'_>) -> Option<bool> {
     let member = detect_platform(search, HostView::OnDisk).ok()?.member;
     Some(member.is_some_and(|member| member.profile.is_configured))
 }
 
 fn configured_credentials(search: MemberSearch<'_>) -> Result<ConnectOptions, Error> {
     match search.settings {
-        Some(settings) => settings.own_member(),
+        Some(settings) => Ok(settings.own_member()?),
         None => Ok(ConnectOptions::new("")),
     }
 }
@@ -249,7 +254,7 @@ fn belongs_to_distribution(saved: Option<&SavedFiles>) -> bool {
 }
 
 /// Returns the member that the host `host_name` ran when it saved `files`.
-pub(crate) fn saved_member(
+pub fn saved_member(
     files: &[HostFile],
     host_name: &str,
     unit: Option<&str>,
@@ -260,18 +265,18 @@ pub(crate) fn saved_member(
 }
 
 /// Returns the directories of a host whose member is unknown.
-pub(crate) fn default_layout(manifests: &Path) -> HostLayout {
+pub fn default_layout(manifests: &Path) -> HostLayout {
     StaticPods::new(manifests).layout()
 }
 
 /// Returns the data directory of the member that a platform runs on this host, if any.
-pub(crate) fn own_data_dir() -> Option<PathBuf> {
+pub fn own_data_dir() -> Option<PathBuf> {
     let member = detect(MemberSearch::new(""), HostView::OnDisk).ok()?.member?;
     Some(member.data_dir)
 }
 
 /// Returns the file of the token that the data of this host's member at `endpoint` needs, if any.
-pub(crate) fn server_token_file(endpoint: &str) -> Option<PathBuf> {
+pub fn server_token_file(endpoint: &str) -> Option<PathBuf> {
     let member = detect(MemberSearch::new(""), HostView::OnDisk).ok()?.member?;
     let tokens = member.profile.tokens?;
     if member.platform.may_serve(endpoint, "") { Some(tokens.file) } else { None }
@@ -298,7 +303,7 @@ fn member_on_this_host() -> Option<LocalMember> {
 }
 
 /// Returns `true` if this host starts etcd on the data directory `path`.
-pub(crate) fn is_data_dir_of_this_host(path: &Path) -> bool {
+pub fn is_data_dir_of_this_host(path: &Path) -> bool {
     // The directory itself may have been removed.
     let resolve = |path: &Path| {
         let in_parent = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));

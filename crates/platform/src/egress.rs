@@ -7,7 +7,7 @@ use serde_json::json;
 /// Returns a configuration that routes every connection but that to etcd to `missing_socket`.
 ///
 /// A copy contains the addresses of real nodes, pods and webhooks.
-pub(crate) fn blocked_egress_config(missing_socket: &Path) -> String {
+pub fn blocked_egress_config(missing_socket: &Path) -> String {
     let transport = json!({"uds": {"udsName": missing_socket.display().to_string()}});
     let connection = json!({"proxyProtocol": "HTTPConnect", "transport": transport});
     let selections =

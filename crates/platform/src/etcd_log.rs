@@ -10,7 +10,7 @@ use etcdr_schemas::secrets::hide;
 use serde_json::Value;
 
 use super::layout::list_paths_with_prefix;
-use crate::platform::process_settings::flag_of_variable;
+use crate::process_settings::flag_of_variable;
 
 /// The number of bytes that are read from the end of a pod's log.
 const MAX_LOG_BYTES: u64 = 256 << 10;
@@ -154,7 +154,7 @@ pub(super) fn abbreviate(error: &str) -> String {
 }
 
 /// Returns the flag or the variable that an error rejects, and its value if only that is invalid.
-pub(crate) fn rejected_flag(error: &str) -> Option<(&str, Option<&str>)> {
+pub fn rejected_flag(error: &str) -> Option<(&str, Option<&str>)> {
     if let Some(flag) = error.strip_prefix(UNKNOWN_FLAG) {
         return Some((flag, None));
     }
@@ -176,14 +176,14 @@ pub(crate) fn rejected_flag(error: &str) -> Option<(&str, Option<&str>)> {
 
 /// The refusal of an etcd to start on the data of a newer version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct NewerData {
+pub struct NewerData {
     /// The version that the data needs, if the error names it.
     pub(crate) version: Option<EtcdVersion>,
 }
 
 impl NewerData {
     /// Recognizes the check of the storage version, and that of the cluster version.
-    pub(crate) fn from_error(error: &str) -> Option<Self> {
+    pub fn from_error(error: &str) -> Option<Self> {
         if let Some((_, rest)) = error.split_once("version \"")
             && let Some((version, _)) = rest.split_once("\" is not supported")
         {
@@ -194,7 +194,7 @@ impl NewerData {
     }
 
     /// Names the etcd that the data needs.
-    pub(crate) fn needed_etcd(self) -> String {
+    pub fn needed_etcd(self) -> String {
         match self.version {
             Some(version) => format!("etcd {}.{}", version.major, version.minor),
             None => "the newer etcd".to_owned(),
@@ -204,7 +204,7 @@ impl NewerData {
 
 /// Returns `true` for Raft's panic when the leader commits entries that this member has
 /// acknowledged, but no longer has.
-pub(crate) fn shows_lost_entries(error: &str) -> bool {
+pub fn shows_lost_entries(error: &str) -> bool {
     error.contains("tocommit(") && error.contains("is out of range")
 }
 

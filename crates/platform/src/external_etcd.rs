@@ -8,23 +8,25 @@ use super::kubeadm::pods::StaticPods;
 use super::kubeadm::{control_plane_files, find_pod};
 use super::layout::host_file_error;
 use crate::Error;
-use crate::platform::layout::API_SERVER;
-use crate::platform::this_host;
+use crate::layout::API_SERVER;
+use crate::this_host;
 
 /// The way in which this host's API server reaches etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct ExternalEtcd {
-    pub(crate) endpoints: Vec<String>,
-    pub(crate) cacert: Option<PathBuf>,
+pub struct ExternalEtcd {
+    /// The URLs in the API server's `--etcd-servers`.
+    pub endpoints: Vec<String>,
+    /// The CA certificate with which the API server verifies etcd.
+    pub cacert: Option<PathBuf>,
     /// The client certificate and its key.
-    pub(crate) certificate: Option<(PathBuf, PathBuf)>,
+    pub certificate: Option<(PathBuf, PathBuf)>,
     /// The files that a replacement of this host needs, whether or not they exist.
-    pub(crate) host_files: Vec<PathBuf>,
+    pub host_files: Vec<PathBuf>,
 }
 
 impl ExternalEtcd {
     /// Reads the API server's manifest in `manifests`, or else among this host's `saved` files.
-    pub(crate) fn read(
+    pub fn read(
         manifests: &Path,
         host_name: &str,
         saved: Option<&SavedFiles>,

@@ -7,10 +7,10 @@ use etcdr_schemas::message::quote;
 use super::health::HostHealth;
 use super::member::LocalMember;
 use super::status::ServiceCommands;
-use crate::platform::instructions::quote_paths;
+use crate::instructions::quote_paths;
 
 /// Returns the advice and the command for files that no snapshot has.
-pub(crate) fn missing_files(
+pub fn missing_files(
     health: &HostHealth,
     service: ServiceCommands,
     manifests: &Path,
@@ -30,7 +30,7 @@ pub(crate) fn missing_files(
 }
 
 /// Returns the advice and the command that make way for the saved CAs or server token.
-pub(crate) fn other_authorities(health: &HostHealth, manifests: &Path) -> (&'static str, String) {
+pub fn other_authorities(health: &HostHealth, manifests: &Path) -> (&'static str, String) {
     let (advice, path) = match health.mismatched_token() {
         Some(token) => (
             "This host's server token differs from the saved token, so it cannot decrypt the \
@@ -49,7 +49,7 @@ pub(crate) fn other_authorities(health: &HostHealth, manifests: &Path) -> (&'sta
 }
 
 /// Returns the advice and the commands that let the saved settings replace a package's defaults.
-pub(crate) fn default_settings(
+pub fn default_settings(
     health: &HostHealth,
     member: Option<&LocalMember>,
 ) -> (&'static str, Vec<String>) {

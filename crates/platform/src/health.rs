@@ -10,70 +10,71 @@ use super::installation::OtherInstallation;
 use super::pki::is_shared_across_hosts;
 use super::server_token::is_k3s_or_rke2_token;
 use super::status::StartObstacle;
-use crate::platform::instructions::format_paths;
+use crate::instructions::format_paths;
 
 /// The free space in bytes below which a disk is considered full.
-pub(crate) const MIN_FREE_BYTES: u64 = 64 << 20;
+pub const MIN_FREE_BYTES: u64 = 64 << 20;
 
 /// The problems found on this host. The default value describes a healthy host.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct HostHealth {
+pub struct HostHealth {
     /// The expired certificates of etcd and the API server.
-    pub(crate) expired_certificates: Vec<PathBuf>,
+    pub expired_certificates: Vec<PathBuf>,
     /// The files that the static pod manifests refer to, but that are neither on the host nor in a
     /// snapshot.
-    pub(crate) missing_files: Vec<PathBuf>,
+    pub missing_files: Vec<PathBuf>,
     /// A file that a unit's settings name, and that is neither on the host nor in a snapshot.
-    pub(crate) lost_setting_file: Option<PathBuf>,
+    pub lost_setting_file: Option<PathBuf>,
     /// The missing files that can be restored from a snapshot.
-    pub(crate) restorable_files: Vec<PathBuf>,
+    pub restorable_files: Vec<PathBuf>,
     /// `true` if the control plane needs any of the restorable files. Other files may have been
     /// removed on purpose.
-    pub(crate) needs_restorable_files: bool,
+    pub needs_restorable_files: bool,
     /// The CA files and server tokens that differ from the saved ones.
-    pub(crate) mismatched_ca_files: Vec<PathBuf>,
+    pub mismatched_ca_files: Vec<PathBuf>,
     /// The files of a unit that is not configured as a member, whose saved versions would be.
-    pub(crate) default_settings: Vec<PathBuf>,
+    pub default_settings: Vec<PathBuf>,
     /// The installation of a Kubernetes server that those files belong to.
-    pub(crate) other_installation: Option<OtherInstallation>,
+    pub other_installation: Option<OtherInstallation>,
     /// The missing `hostPath` volumes of static pods, such as a load balancer's configuration.
-    pub(crate) missing_mounts: Vec<PathBuf>,
+    pub missing_mounts: Vec<PathBuf>,
     /// The extra manifests that define the pod of etcd or the API server, such as `etcd.yaml.bak`.
-    pub(crate) duplicate_manifests: Vec<PathBuf>,
+    pub duplicate_manifests: Vec<PathBuf>,
     /// The obstacle that the first of them is.
-    pub(crate) rival_definition: Option<StartObstacle>,
+    pub rival_definition: Option<StartObstacle>,
     /// The free space in bytes on the disk of the data directory, or `None` if it cannot be read.
-    pub(crate) free_disk_bytes: Option<u64>,
+    pub free_disk_bytes: Option<u64>,
     /// The obstacle to a start, if the program that starts etcd is not running.
-    pub(crate) stopped_manager: Option<StartObstacle>,
+    pub stopped_manager: Option<StartObstacle>,
     /// An address that etcd is configured to listen on, and that this host does not have.
-    pub(crate) lost_address: Option<IpAddr>,
+    pub lost_address: Option<IpAddr>,
     /// An address that etcd only advertises to clients, and that this host does not have.
-    pub(crate) foreign_client_address: Option<IpAddr>,
+    pub foreign_client_address: Option<IpAddr>,
     /// The configured mount point of etcd's data, if it is not mounted.
-    pub(crate) unmounted_disk: Option<PathBuf>,
+    pub unmounted_disk: Option<PathBuf>,
     /// A directory of etcd's that is on a read-only or failed file system.
-    pub(crate) read_only_directory: Option<PathBuf>,
+    pub read_only_directory: Option<PathBuf>,
     /// The expired certificates that the member uses, each with the flag that names it.
-    pub(crate) expired_member_certificates: Vec<(&'static str, PathBuf)>,
+    pub expired_member_certificates: Vec<(&'static str, PathBuf)>,
     /// `true` if etcdr would connect to the member even with an expired certificate.
-    pub(crate) accepts_any_certificate: bool,
+    pub accepts_any_certificate: bool,
     /// The files on this host that are identical on every control-plane host.
-    pub(crate) shared_files: Vec<PathBuf>,
+    pub shared_files: Vec<PathBuf>,
 }
 
 impl HostHealth {
-    pub(crate) fn is_disk_full(&self) -> bool {
+    /// Returns `true` if the disk of the data directory is known to have almost no space left.
+    pub fn is_disk_full(&self) -> bool {
         self.free_disk_bytes.is_some_and(|free| free < MIN_FREE_BYTES)
     }
 
     /// Returns `true` if a missing file cannot be generated again, unlike a host's own certificate.
-    pub(crate) fn lacks_shared_file(&self) -> bool {
+    pub fn lacks_shared_file(&self) -> bool {
         self.missing_files.iter().any(|file| is_shared_across_hosts(file))
     }
 
     /// Describes the problems with this host's files, with one sentence per problem.
-    pub(crate) fn describe_files(&self) -> Vec<String> {
+    pub fn describe_files(&self) -> Vec<String> {
         let in_the_way = if self.other_installation.is_some() {
             "Files that are in the way of the saved ones"
         } else {
@@ -111,7 +112,7 @@ impl HostHealth {
     }
 
     /// Returns the task that remains if static pods lack their volumes.
-    pub(crate) fn missing_mounts_task(&self) -> Option<String> {
+    pub fn missing_mounts_task(&self) -> Option<String> {
         if self.missing_mounts.is_empty() {
             return None;
         }
@@ -125,6 +126,7 @@ impl HostHealth {
     }
 }
 
-pub(crate) fn is_expired(certificate: &Path, now: DateTime<Utc>) -> bool {
+/// Returns `true` if the certificate can be read, and expired before `now`.
+pub fn is_expired(certificate: &Path, now: DateTime<Utc>) -> bool {
     certificate_expires(certificate).is_ok_and(|expires_at| expires_at < now.timestamp())
 }

@@ -41,7 +41,7 @@ pub(crate) fn write(file: &HostFile, destination: &Path) -> io::Result<()> {
 }
 
 /// Creates a saved directory with its mode and, when run as root, its owner, unless it exists.
-pub(crate) fn create_directory(directory: &HostDirectory) -> io::Result<()> {
+pub fn create_directory(directory: &HostDirectory) -> io::Result<()> {
     match directory.path.symlink_metadata() {
         Ok(_) => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}

@@ -2,19 +2,20 @@
 
 use std::path::Path;
 
-use crate::platform::detect::{Detection, MemberSearch, detect};
-use crate::platform::kubeadm::host::MANIFESTS;
-use crate::platform::program::run_program;
-use crate::platform::saved::HostView;
-use crate::platform::systemd::units::{UnitProblem, is_systemd_running};
+use crate::detect::{Detection, MemberSearch, detect};
+use crate::kubeadm::host::MANIFESTS;
+use crate::program::run_program;
+use crate::saved::HostView;
+use crate::systemd::units::{UnitProblem, is_systemd_running};
 
-pub(crate) async fn is_in_use(unit: &str) -> bool {
+/// Returns `true` if a systemd unit is running, or starts at boot.
+pub async fn is_in_use(unit: &str) -> bool {
     run_program("systemctl", &["is-active", unit]).await.is_ok()
         || run_program("systemctl", &["is-enabled", unit]).await.is_ok()
 }
 
 /// Returns the static pod or the unit that runs etcd. A package's disabled unit does not count.
-pub(crate) async fn find_member(host_name: &str) -> Option<String> {
+pub async fn find_member(host_name: &str) -> Option<String> {
     let Ok(Detection { member, problem }) = detect(MemberSearch::new(host_name), HostView::OnDisk)
     else {
         // A manifest that etcdr cannot use still runs a member.

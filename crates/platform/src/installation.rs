@@ -5,33 +5,34 @@ use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::durable;
+use etcdr_setup::state;
 use serde::{Deserialize, Serialize};
 
 use super::layout::{host_file_error, is_absent};
 use crate::Error;
-use crate::error::recover::RecoverError;
-use crate::platform::program::run_program;
-use crate::setup::state;
+use crate::program::run_program;
 
 /// Not in the directory of a unit's journal, because the unit itself may have been set aside.
 const RECORD: &str = "/var/lib/etcdr-recovery/set-aside.json";
 
 /// An installation whose state or settings are not those of the cluster in the backups.
 #[derive(Debug, Clone)]
-pub(crate) struct OtherInstallation {
+pub struct OtherInstallation {
     /// What it is and how old, in a sentence.
-    pub(crate) description: String,
-    pub(crate) unit: String,
+    pub description: String,
+    /// The systemd unit that runs it.
+    pub unit: String,
     /// The paths to set aside, in order. Those that reveal the installation come last.
-    pub(crate) paths: Vec<PathBuf>,
+    pub paths: Vec<PathBuf>,
     /// The paths that a recovery may create, and with which the installation would not start.
-    pub(crate) later_paths: Vec<PathBuf>,
+    pub later_paths: Vec<PathBuf>,
 }
 
 /// The record of an installation that has been set aside. It is written before the first move.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct SetAside {
-    pub(crate) at: DateTime<Utc>,
+pub struct SetAside {
+    /// The time at which it was set aside.
+    pub at: DateTime<Utc>,
     unit: String,
     paths: Vec<PathBuf>,
     /// The later paths that the installation did not have.
@@ -39,7 +40,8 @@ pub(crate) struct SetAside {
 }
 
 impl SetAside {
-    pub(crate) fn read() -> Result<Option<Self>, Error> {
+    /// Reads this host's record. Returns `None` if nothing has been set aside.
+    pub fn read() -> Result<Option<Self>, Error> {
         match state::read_json(Path::new(RECORD)) {
             // Only root can have set anything aside, or put it back.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(None),
@@ -49,7 +51,7 @@ impl SetAside {
 
     /// Stops an installation, and renames its files. `earlier` is the record of a run that has set
     /// a part of it aside. Returns what was done, in a sentence.
-    pub(crate) async fn run(
+    pub async fn run(
         other: &OtherInstallation,
         earlier: Option<&Self>,
         now: DateTime<Utc>,
@@ -82,7 +84,7 @@ impl SetAside {
     }
 
     /// Starts the installation again. What has taken the place of its files is renamed.
-    pub(crate) async fn put_back(&self, now: DateTime<Utc>) -> Result<String, Error> {
+    pub async fn put_back(&self, now: DateTime<Utc>) -> Result<String, Error> {
         self.stop().await?;
 
         for path in &self.absent {
@@ -128,7 +130,7 @@ impl SetAside {
     }
 
     fn failure(&self, reason: String) -> Error {
-        RecoverError::UnitFailed { unit: self.unit.clone(), reason }.into()
+        Error::UnitFailed { unit: self.unit.clone(), reason }
     }
 }
 

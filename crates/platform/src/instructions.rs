@@ -25,13 +25,13 @@ pub(crate) fn instruction_without_host(
 }
 
 /// Formats a list of paths for a message, abbreviating a long list.
-pub(crate) fn format_paths(files: &[PathBuf]) -> String {
+pub fn format_paths(files: &[PathBuf]) -> String {
     let paths: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
     format_abbreviated_list(&paths)
 }
 
 /// Joins the first three names with commas, and appends the number of remaining names.
-pub(crate) fn format_abbreviated_list(names: &[impl Borrow<str>]) -> String {
+pub fn format_abbreviated_list(names: &[impl Borrow<str>]) -> String {
     let (shown, rest) = names.split_at(names.len().min(3));
     match rest.len() {
         0 => shown.join(", "),
@@ -40,13 +40,13 @@ pub(crate) fn format_abbreviated_list(names: &[impl Borrow<str>]) -> String {
 }
 
 /// Returns paths as the arguments of a shell command.
-pub(crate) fn quote_paths(paths: &[impl AsRef<Path>]) -> String {
+pub fn quote_paths(paths: &[impl AsRef<Path>]) -> String {
     let paths = paths.iter().map(|path| quote(&path.as_ref().to_string_lossy()));
     paths.collect::<Vec<_>>().join(" ")
 }
 
 /// Turns a clause into the start of a sentence.
-pub(crate) fn capitalize(clause: &str) -> String {
+pub fn capitalize(clause: &str) -> String {
     let mut characters = clause.chars();
     let Some(first) = characters.next() else { return String::new() };
     first.to_uppercase().chain(characters).collect()

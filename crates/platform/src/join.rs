@@ -14,9 +14,8 @@ use std::time::Duration;
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId};
+use etcdr_setup::support::response_timeout::response_timeout;
 use futures_util::future::join_all;
-
-use crate::support::response_timeout::response_timeout;
 
 /// The maximum time to wait for a response from one member.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -376,20 +375,22 @@ impl OtherMembers {
     }
 
     /// Returns the member that has the peer URLs of `own`.
-    pub(crate) fn member_with_peer_urls(&self, own: &RejoiningMember) -> Option<&Member> {
+    pub fn member_with_peer_urls(&self, own: &RejoiningMember) -> Option<&Member> {
         self.members.iter().find(|member| has_peer_urls(member, &own.peer_urls))
     }
 
-    pub(crate) fn members(&self) -> &[Member] {
+    /// Returns the cluster's member list.
+    pub fn members(&self) -> &[Member] {
         &self.members
     }
 
-    pub(crate) const fn serving_ids(&self) -> &BTreeSet<MemberId> {
+    /// Returns the members that have responded with quorum.
+    pub const fn serving_ids(&self) -> &BTreeSet<MemberId> {
         &self.serving_ids
     }
 
     /// Returns the leader and the members that it hears from, if its metrics can be read.
-    pub(crate) async fn connected_to_leader(&self) -> Option<Vec<MemberId>> {
+    pub async fn connected_to_leader(&self) -> Option<Vec<MemberId>> {
         let mut peers = self.read_peers_of_leader().await?;
         // etcd keeps its connection to a machine without power until TCP gives up, for minutes.
         if peers.iter().any(|(id, _)| !self.serving_ids.contains(id)) {
@@ -421,7 +422,7 @@ impl OtherMembers {
     }
 
     /// Returns the step that will follow once the member `own.lost` has been stopped.
-    pub(crate) fn next_step_once_stopped(&self, own: &RejoiningMember) -> Result<Step, Obstacle> {
+    pub fn next_step_once_stopped(&self, own: &RejoiningMember) -> Result<Step, Obstacle> {
         let mut serving = self.serving_ids.clone();
         if let Some(lost) = own.lost {
             serving.remove(&lost);

@@ -23,6 +23,7 @@ use etcdr_repository::HostFile;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::manifest::Member;
+use etcdr_setup::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 
 use self::server::{NAME_FILE, Server};
 use super::SavedFiles;
@@ -40,9 +41,7 @@ use super::systemd::control::{UnitControl, write_synced};
 use super::systemd::status;
 use super::systemd::units::{UnitFiles, UnitProblem, UnitSearch, serves_endpoint};
 use crate::Error;
-use crate::error::recover::RecoverError;
-use crate::platform::instructions::instruction_without_host;
-use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
+use crate::instructions::instruction_without_host;
 
 const CAVEAT: &str = "Recovery on k3s is experimental: it is tested with a stand-in around a real \
     etcd. The alternative is k3s's own cluster reset, in docs/how-to/k3s.md.";
@@ -250,7 +249,7 @@ impl Platform for K3s {
 
     fn check_settings(&self, health: &HostHealth, _has_peers: bool) -> Result<(), Error> {
         let Some(reason) = health::find_problem(&self.server, health) else { return Ok(()) };
-        Err(RecoverError::UnitNotReady { unit: self.server.unit.name.clone(), reason }.into())
+        Err(Error::UnitNotReady { unit: self.server.unit.name.clone(), reason })
     }
 
     async fn hold(&self, on_event: EventCallback<'_>) -> Result<String, Error> {

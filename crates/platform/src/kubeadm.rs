@@ -12,8 +12,8 @@ mod issuer;
 pub(super) mod kubelet;
 pub(super) mod named_files;
 mod node_role;
-pub(crate) mod obstacles;
-pub(crate) mod pods;
+pub mod obstacles;
+pub mod pods;
 mod relocation;
 mod status;
 
@@ -24,6 +24,7 @@ use async_trait::async_trait;
 use chrono::{DateTime, Utc};
 use etcdr_repository::HostFile;
 use etcdr_schemas::manifest::Member;
+use etcdr_setup::support::wait::EventCallback;
 
 use self::host::{Host, StaticPod};
 use self::pods::{StaticPods, pod_for_existing_cluster};
@@ -37,7 +38,6 @@ use super::profile::{ControlPlane, Phrases, Profile, Runner};
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
-use crate::support::wait::EventCallback;
 
 const KUBEADM_FILES: [&str; 6] = [
     "pki",
@@ -98,7 +98,7 @@ pub(super) fn control_plane_files(pods: &StaticPods) -> Vec<PathBuf> {
 }
 
 /// Returns the member that `host` describes, and that `pods` controls.
-pub(crate) fn member(host: &Host, pods: &StaticPods) -> LocalMember {
+pub fn member(host: &Host, pods: &StaticPods) -> LocalMember {
     let connect = host.connect_options();
     let has_api_server = host.api_server.is_some();
 

@@ -20,11 +20,11 @@ const MAX_DIR_ENTRIES: usize = 1000;
 
 /// The directories of one host.
 #[derive(Debug, Clone)]
-pub(crate) struct HostLayout {
+pub struct HostLayout {
     /// The directory of the journal, and of any parked manifests.
-    pub(crate) journal_dir: PathBuf,
+    pub journal_dir: PathBuf,
     /// The directory of the static pods that a recovery stops and starts, if there are any.
-    pub(crate) manifests_dir: Option<PathBuf>,
+    pub manifests_dir: Option<PathBuf>,
 }
 
 impl HostLayout {
@@ -50,20 +50,20 @@ impl HostLayout {
     }
 
     /// Returns the directories in which upgrades have left copies of etcd's data.
-    pub(crate) fn upgrade_backups(&self) -> impl Iterator<Item = PathBuf> {
+    pub fn upgrade_backups(&self) -> impl Iterator<Item = PathBuf> {
         self.manifests_dir.iter().flat_map(|manifests| {
             list_paths_with_prefix(&manifests.with_file_name("tmp"), "kubeadm-backup-etcd-")
         })
     }
 
     /// Returns `true` if a saved file is missing on this host.
-    pub(crate) fn lacks(&self, file: &HostFile) -> bool {
+    pub fn lacks(&self, file: &HostFile) -> bool {
         let is_recovery_state = file.path.starts_with(&self.journal_dir);
         !is_recovery_state && is_absent(&file.path) && is_absent(&self.destination(&file.path))
     }
 
     /// Restores the saved files that are missing on this host, and returns their number.
-    pub(crate) fn restore_missing_files(&self, files: &[HostFile]) -> Result<usize, Error> {
+    pub fn restore_missing_files(&self, files: &[HostFile]) -> Result<usize, Error> {
         let mut missing: Vec<_> = files.iter().filter(|file| self.lacks(file)).collect();
         // Write the manifests last, so that the pods start with their keys in place.
         missing.sort_by_key(|file| self.is_manifest(&file.path));
@@ -84,14 +84,14 @@ pub(super) fn is_absent(path: &Path) -> bool {
 }
 
 /// Returns a function that converts an I/O error into an [`Error::HostFile`] for `path`.
-pub(crate) fn host_file_error(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
+pub fn host_file_error(path: &Path) -> impl FnOnce(io::Error) -> Error + use<> {
     let path = path.to_owned();
     move |source| Error::HostFile { path, source }
 }
 
 /// Lists the directory entries whose name starts with `prefix`, skipping the staging directories of
 /// unfinished restores.
-pub(crate) fn list_paths_with_prefix(
+pub fn list_paths_with_prefix(
     directory: &Path,
     prefix: &str,
 ) -> impl Iterator<Item = PathBuf> + use<> {

@@ -9,36 +9,37 @@ use etcdr_schemas::message::{SuggestedCommand, quote};
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::server_commands::ServerCommands;
-use crate::platform::instructions::{host_instruction, instruction_without_host};
+use crate::instructions::{host_instruction, instruction_without_host};
 
 /// The inputs for describing a restore that the operator runs manually.
-pub(crate) struct ManualRestore<'a> {
+pub struct ManualRestore<'a> {
     /// The name of this host.
-    pub(crate) host_name: &'a str,
-    pub(crate) data_dir: &'a Path,
+    pub host_name: &'a str,
+    /// The data directory to restore into.
+    pub data_dir: &'a Path,
     /// The systemd unit that runs etcd, if the operator has named it.
-    pub(crate) unit: Option<&'a str>,
+    pub unit: Option<&'a str>,
     /// The URL at which other hosts reach this host's etcd.
-    pub(crate) client_url: &'a str,
+    pub client_url: &'a str,
     /// The command that verifies the source, or `None` if the source is known to be corrupt.
-    pub(crate) verify_command: Option<SuggestedCommand>,
+    pub verify_command: Option<SuggestedCommand>,
     /// The `etcdr restore` command, with the arguments that select the source.
-    pub(crate) base_restore_command: SuggestedCommand,
+    pub base_restore_command: SuggestedCommand,
     /// The name of the source if it is a backup, or `None` for a local database.
-    pub(crate) backup_name: Option<&'a SnapshotName>,
+    pub backup_name: Option<&'a SnapshotName>,
     /// `true` if the source is this host's data directory, and its database is intact.
-    pub(crate) is_intact_data_dir: bool,
+    pub is_intact_data_dir: bool,
     /// `true` if the data belongs to a Kubernetes cluster.
-    pub(crate) is_kubernetes: bool,
+    pub is_kubernetes: bool,
     /// The command that restores missing host files, if there are any.
-    pub(crate) restore_files_command: Option<String>,
+    pub restore_files_command: Option<String>,
     /// The function that adds this run's global arguments to a command and renders it.
-    pub(crate) render_command: &'a dyn Fn(SuggestedCommand) -> String,
+    pub render_command: &'a dyn Fn(SuggestedCommand) -> String,
 }
 
 impl ManualRestore<'_> {
     /// Returns the restore steps for a `server` of k3s or RKE2, or else for a plain etcd.
-    pub(crate) fn instructions(&self, server: Option<&ServerCommands>) -> Vec<RecoverInstruction> {
+    pub fn instructions(&self, server: Option<&ServerCommands>) -> Vec<RecoverInstruction> {
         match server {
             Some(server) => self.server_steps(server),
             None => self.etcd_steps(),
@@ -172,11 +173,7 @@ impl ManualRestore<'_> {
 }
 
 /// Returns the steps that replace the member on `host` with a new one of the cluster at `url`.
-pub(crate) fn rejoin_steps(
-    host: &str,
-    url: &str,
-    server: Option<&ServerCommands>,
-) -> RecoverInstruction {
+pub fn rejoin_steps(host: &str, url: &str, server: Option<&ServerCommands>) -> RecoverInstruction {
     let Some(server) = server else {
         let why = format!(
             "Replace only the member {host}: follow docs/how-to/restore-one-member.md. To list \
@@ -198,7 +195,7 @@ pub(crate) fn rejoin_steps(
 
 /// Returns the steps that rebuild the control-plane host `name` from the files that hosts share.
 /// They remove its `old_member` and its Node through a `serving` member, and add the host again.
-pub(crate) fn rebuild_steps(
+pub fn rebuild_steps(
     name: &str,
     serving: Option<&Member>,
     old_member: Option<&Member>,

@@ -13,43 +13,48 @@ use etcdr_schemas::manifest::Member;
 use super::control::Platform;
 use super::peer_urls::{format_initial_cluster, has_any_peer_url, parse_initial_cluster};
 use super::profile::Profile;
-use crate::platform::process_settings::{ProcessSettings, is_true};
-use crate::platform::this_host;
+use crate::process_settings::{ProcessSettings, is_true};
+use crate::this_host;
 
 /// This host's member.
 #[derive(Debug, Clone)]
-pub(crate) struct LocalMember {
-    pub(crate) name: String,
-    pub(crate) data_dir: PathBuf,
+pub struct LocalMember {
+    /// The member's name in its cluster.
+    pub name: String,
+    /// The data directory, as a path of this host.
+    pub data_dir: PathBuf,
     /// The WAL directory, if it is outside the data directory.
-    pub(crate) wal_dir: Option<PathBuf>,
+    pub wal_dir: Option<PathBuf>,
     /// The advertised peer URLs, separated by commas.
-    pub(crate) peer_urls: String,
+    pub peer_urls: String,
     /// The client URL at which other hosts can reach this member.
-    pub(crate) client_url: String,
-    pub(crate) connect: ConnectOptions,
-    pub(crate) profile: Profile,
-    pub(crate) platform: Arc<dyn Platform>,
+    pub client_url: String,
+    /// The way to reach the member from this host.
+    pub connect: ConnectOptions,
+    /// The facts about the way that it runs.
+    pub profile: Profile,
+    /// The means to stop and start it.
+    pub platform: Arc<dyn Platform>,
 }
 
 impl LocalMember {
     /// Returns the value of one of etcd's settings.
-    pub(crate) fn setting(&self, name: &str) -> Option<&str> {
+    pub fn setting(&self, name: &str) -> Option<&str> {
         self.platform.setting(name)
     }
 
     /// Returns `true` if etcd would remove all other members when it starts.
-    pub(crate) fn forces_new_cluster(&self) -> bool {
+    pub fn forces_new_cluster(&self) -> bool {
         self.setting("force-new-cluster").is_some_and(is_true)
     }
 
     /// Returns the path on this host that one of etcd's settings refers to.
-    pub(crate) fn setting_path(&self, name: &str) -> Option<PathBuf> {
+    pub fn setting_path(&self, name: &str) -> Option<PathBuf> {
         self.platform.setting_path(name)
     }
 
     /// Returns an address that etcd listens on for peers, and that this host does not have.
-    pub(crate) fn lost_address(&self) -> Option<IpAddr> {
+    pub fn lost_address(&self) -> Option<IpAddr> {
         for url in self.setting("listen-peer-urls")?.split(',') {
             if let Some(address) = socket_of(url)
                 && this_host::lacks_address(address.ip())
@@ -61,32 +66,33 @@ impl LocalMember {
     }
 
     /// Returns the data directory, and the WAL directory if it is separate.
-    pub(crate) fn directories(&self) -> impl Iterator<Item = &Path> {
+    pub fn directories(&self) -> impl Iterator<Item = &Path> {
         [self.data_dir.as_path()].into_iter().chain(self.wal_dir.as_deref())
     }
 
     /// Returns the directory that contains the WAL files.
-    pub(crate) fn wal_files_dir(&self) -> PathBuf {
+    pub fn wal_files_dir(&self) -> PathBuf {
         self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member/wal"))
     }
 
     /// Returns the `--initial-cluster` value for a cluster of only this member.
-    pub(crate) fn single_member_initial_cluster(&self) -> String {
+    pub fn single_member_initial_cluster(&self) -> String {
         format_initial_cluster(&self.name, &self.peer_urls)
     }
 
     /// Returns `true` if `member` has this member's name or one of its peer URLs.
-    pub(crate) fn is(&self, member: &Member) -> bool {
+    pub fn is(&self, member: &Member) -> bool {
         member.name == self.name || has_any_peer_url(member, &self.peer_urls)
     }
 
     /// Returns the members in `--initial-cluster`.
-    pub(crate) fn initial_members(&self) -> Vec<Member> {
+    pub fn initial_members(&self) -> Vec<Member> {
         let pairs = self.setting("initial-cluster").unwrap_or_default();
         parse_initial_cluster(pairs, &self.connect.endpoint)
     }
 
-    pub(crate) fn restore_target(&self) -> Result<Target, etcdr_restore_engine::Error> {
+    /// Returns the directories and the name with which a restore replaces this member's data.
+    pub fn restore_target(&self) -> Result<Target, etcdr_restore_engine::Error> {
         Ok(Target {
             name: self.name.clone(),
             data_dir: self.data_dir.clone(),

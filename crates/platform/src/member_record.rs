@@ -9,9 +9,8 @@ use etcdr_restore_engine::outfile;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::report::NodeStatus;
 use etcdr_schemas::{ClusterId, MemberId, NodePhase, RaftIndex};
+use etcdr_setup::state::{read_json, write_json};
 use serde::{Deserialize, Serialize};
-
-use crate::setup::state::{read_json, write_json};
 
 /// The last known identity and state of this host's member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

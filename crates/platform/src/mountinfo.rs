@@ -4,18 +4,21 @@ use std::path::PathBuf;
 
 /// One entry of a mount table.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Mount {
-    pub(crate) id: String,
+pub struct Mount {
+    /// The ID of the mount, which is unique within the table.
+    pub id: String,
     /// The file system's device, as `MAJOR:MINOR`.
     pub(crate) device: String,
     /// The directory of the file system that is mounted.
     pub(crate) root: PathBuf,
-    pub(crate) point: PathBuf,
-    pub(crate) is_automount: bool,
+    /// The directory on which the file system is mounted.
+    pub point: PathBuf,
+    /// Whether the entry is only a trigger that mounts a file system on first use.
+    pub is_automount: bool,
 }
 
 /// Returns the mounts in their order, in which a later one covers an earlier one.
-pub(crate) fn parse_mounts(text: &str) -> Vec<Mount> {
+pub fn parse_mounts(text: &str) -> Vec<Mount> {
     let mut mounts = Vec::new();
     for line in text.lines() {
         let Some((mount, file_system)) = line.split_once(" - ") else { continue };

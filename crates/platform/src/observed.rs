@@ -9,8 +9,8 @@ mod compose;
 pub(super) mod definition;
 mod engine;
 mod executable;
-pub(crate) mod observation;
-pub(crate) mod record;
+pub mod observation;
+pub mod record;
 mod starter;
 mod status;
 
@@ -24,8 +24,9 @@ use etcdr_repository::HostFile;
 use etcdr_restore_engine::durable::create_dirs;
 use etcdr_schemas::address::port_of;
 use etcdr_schemas::manifest::Member;
+use etcdr_setup::support::wait::EventCallback;
 
-pub(crate) use self::executable::find_copyable_etcd;
+pub use self::executable::find_copyable_etcd;
 use self::record::{RECORD_PATH, Record, Starter};
 use super::SavedFiles;
 use super::control::{Admission, Learner, Platform, Recovered};
@@ -36,10 +37,8 @@ use super::profile::{Phrases, Profile, Runner};
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
-use crate::error::recover::RecoverError;
-use crate::platform::process_settings::ProcessSettings;
-use crate::platform::program::run_program;
-use crate::support::wait::EventCallback;
+use crate::process_settings::ProcessSettings;
+use crate::program::run_program;
 
 const JOURNAL_DIR: &str = "/var/lib/etcdr-recovery/member";
 
@@ -50,7 +49,7 @@ struct Observed {
 }
 
 /// Returns the member of a record. The `configured` credentials take precedence over its own.
-pub(crate) fn member(record: Record, configured: &ConnectOptions) -> LocalMember {
+pub fn member(record: Record, configured: &ConnectOptions) -> LocalMember {
     let settings = record.etcd_settings();
     let endpoint = record.client_urls.first().cloned().unwrap_or_default();
     let advertised = settings.urls("advertise-client-urls", "").into_iter().next();
@@ -99,7 +98,7 @@ impl Observed {
     fn failure(&self, reason: impl Into<String>) -> Error {
         let show_log = status::control_of(&self.record.starter).show_log;
         let starter = self.record.starter.to_string();
-        RecoverError::ManualStepNeeded { starter, reason: reason.into(), show_log }.into()
+        Error::ManualStepNeeded { starter, reason: reason.into(), show_log }
     }
 
     fn cannot_move(&self, planned: &Move<'_>) -> MoveObstacle {
@@ -192,7 +191,7 @@ impl Platform for Observed {
             return Ok(());
         };
         let unit = self.record.starter.to_string();
-        Err(RecoverError::UnitNotReady { unit, reason }.into())
+        Err(Error::UnitNotReady { unit, reason })
     }
 
     async fn hold(&self, _on_event: EventCallback<'_>) -> Result<String, Error> {

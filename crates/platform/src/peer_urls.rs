@@ -10,7 +10,7 @@ pub(crate) fn format_initial_cluster(name: &str, peer_urls: &str) -> String {
 }
 
 /// Returns `true` if `member` has one of the comma-separated `peer_urls`.
-pub(crate) fn has_any_peer_url(member: &Member, peer_urls: &str) -> bool {
+pub fn has_any_peer_url(member: &Member, peer_urls: &str) -> bool {
     peer_urls.split(',').any(|wanted| member.peer_urls.iter().any(|url| url == wanted))
 }
 

@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 
 use etcdr_restore_engine::restore::wal_ids;
 use etcdr_schemas::{ClusterId, MemberId};
+use etcdr_setup::support::text_file::read_text;
 
 use self::paths::host_paths;
 pub(super) use self::paths::{rebase, resolve_in_root};
 use super::layout::DATABASE;
-use crate::platform::mountinfo::parse_mounts;
-use crate::platform::process_settings::{ProcessSettings, flag_of_variable};
-use crate::support::text_file::read_text;
+use crate::mountinfo::parse_mounts;
+use crate::process_settings::{ProcessSettings, flag_of_variable};
 
 /// The maximum number of a process's descriptors that are examined. etcd opens its database before
 /// it accepts clients, so the descriptor has a low number.
@@ -177,7 +177,8 @@ impl Process {
     }
 }
 
-pub(crate) fn is_same_file(first: &Path, second: &Path) -> bool {
+/// Returns `true` if both paths exist, and lead to one inode.
+pub fn is_same_file(first: &Path, second: &Path) -> bool {
     let Ok(first) = fs::metadata(first) else { return false };
     let Ok(second) = fs::metadata(second) else { return false };
     first.dev() == second.dev() && first.ino() == second.ino()

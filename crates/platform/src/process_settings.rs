@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use etcdr_setup::support::go_yaml;
 use serde_json::{Map, Value};
 
 use super::file_flags::required_files;
-use crate::support::go_yaml;
 
 /// The settings with which a member without data finds its cluster.
 const BOOTSTRAP_SETTINGS: [&str; 7] = [
@@ -26,7 +26,7 @@ const TLS_SECTIONS: [(&str, &str); 2] =
 
 /// The settings that an etcd process starts with.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct ProcessSettings {
+pub struct ProcessSettings {
     /// The effective settings, by the name of their flag.
     values: BTreeMap<String, String>,
     /// The flags on the command line, in order.
@@ -39,23 +39,24 @@ pub(crate) struct ProcessSettings {
 
 /// The way to start etcd with changed settings.
 #[derive(Debug)]
-pub(crate) struct StartCommand {
-    pub(crate) arguments: Vec<String>,
+pub struct StartCommand {
+    /// The arguments, without the program.
+    pub arguments: Vec<String>,
     /// The variables to remove, because etcd exits if both a flag and its variable are set.
     pub(crate) unset_variables: Vec<String>,
     /// The content of the configuration file that `arguments` refers to, if any.
-    pub(crate) config_file: Option<String>,
+    pub config_file: Option<String>,
 }
 
 impl ProcessSettings {
     /// Creates the settings of a process that has only these flags.
-    pub(crate) fn from_flags(flags: Vec<(String, String)>) -> Self {
+    pub fn from_flags(flags: Vec<(String, String)>) -> Self {
         let values = flags.iter().cloned().collect();
         Self { values, flags, document: None, config_file: None, working_dir: PathBuf::new() }
     }
 
     /// Creates the settings of a process whose configuration file has this content.
-    pub(crate) fn from_document(document: Map<String, Value>) -> Self {
+    pub fn from_document(document: Map<String, Value>) -> Self {
         let values = flatten_config_file(&document);
         Self { values, document: Some(document), ..Self::from_flags(Vec::new()) }
     }
@@ -100,7 +101,7 @@ impl ProcessSettings {
     }
 
     /// Returns the value of a setting, or `None` if it is missing or empty.
-    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&str> {
         let value = self.values.get(name)?;
         if value.is_empty() { None } else { Some(value) }
     }
@@ -119,7 +120,8 @@ impl ProcessSettings {
         self.working_dir.join(path).components().collect()
     }
 
-    pub(crate) fn name(&self) -> &str {
+    /// Returns the member's name, which is `default` unless it is set.
+    pub fn name(&self) -> &str {
         self.get("name").unwrap_or("default")
     }
 
@@ -141,7 +143,7 @@ impl ProcessSettings {
     }
 
     /// Returns the advertised peer URLs, separated by commas.
-    pub(crate) fn peer_urls(&self) -> String {
+    pub fn peer_urls(&self) -> String {
         self.urls("initial-advertise-peer-urls", "http://localhost:2380").join(",")
     }
 
@@ -155,13 +157,13 @@ impl ProcessSettings {
     }
 
     /// Returns the URLs in a comma-separated setting, or else those in `default`.
-    pub(crate) fn urls(&self, name: &str, default: &str) -> Vec<String> {
+    pub fn urls(&self, name: &str, default: &str) -> Vec<String> {
         let urls = self.get(name).unwrap_or(default).split(',').map(str::trim);
         urls.filter(|url| !url.is_empty()).map(str::to_owned).collect()
     }
 
     /// Returns the client, peer and metrics URLs that etcd listens on, without etcd's defaults.
-    pub(crate) fn listen_urls(&self) -> Vec<String> {
+    pub fn listen_urls(&self) -> Vec<String> {
         let names = ["listen-client-urls", "listen-peer-urls", "listen-metrics-urls"];
         names.iter().flat_map(|name| self.urls(name, "")).collect()
     }
@@ -182,14 +184,14 @@ impl ProcessSettings {
 
     /// Returns the command that joins `initial_cluster`. A changed configuration file is expected
     /// at `config_path`.
-    pub(crate) fn join_command(&self, initial_cluster: &str, config_path: &Path) -> StartCommand {
+    pub fn join_command(&self, initial_cluster: &str, config_path: &Path) -> StartCommand {
         let added = [("initial-cluster", initial_cluster), ("initial-cluster-state", "existing")];
         self.start_command(&BOOTSTRAP_SETTINGS, &added, config_path)
     }
 
     /// Returns the command that starts etcd without the `removed` settings and with the `added`
     /// ones. A changed configuration file is expected at `config_path`.
-    pub(crate) fn start_command(
+    pub fn start_command(
         &self,
         removed: &[&str],
         added: &[(&str, &str)],
@@ -226,7 +228,7 @@ impl ProcessSettings {
 }
 
 /// Returns the flag that a variable of etcd stands for, or `None` for any other name.
-pub(crate) fn flag_of_variable(name: &str) -> Option<String> {
+pub fn flag_of_variable(name: &str) -> Option<String> {
     Some(name.strip_prefix("ETCD_")?.to_lowercase().replace('_', "-"))
 }
 

@@ -11,7 +11,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Runs a program, and returns its output, or a sentence about its failure.
 #[expect(clippy::disallowed_methods, reason = "systemd does the work, and outlives us")]
-pub(crate) async fn run_program(program: &str, arguments: &[&str]) -> Result<String, String> {
+pub async fn run_program(program: &str, arguments: &[&str]) -> Result<String, String> {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
 

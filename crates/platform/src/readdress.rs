@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 /// The old and the new address of one host.
-pub(crate) type AddressChange = (IpAddr, IpAddr);
+pub type AddressChange = (IpAddr, IpAddr);
 
 /// Replaces each old address with its new one, in one pass, so that hosts can exchange addresses.
-pub(crate) fn replace_addresses(text: &str, changes: &[AddressChange]) -> String {
+pub fn replace_addresses(text: &str, changes: &[AddressChange]) -> String {
     let mut replaced = text.to_owned();
     for (range, address) in find_addresses(text).into_iter().rev() {
         if let Some((_, new)) = changes.iter().find(|(old, new)| *old == address && old != new) {
@@ -17,12 +17,13 @@ pub(crate) fn replace_addresses(text: &str, changes: &[AddressChange]) -> String
     replaced
 }
 
-pub(crate) fn contains_address(text: &str, address: IpAddr) -> bool {
+/// Returns `true` if `text` has `address` as a whole address, and not as part of a longer one.
+pub fn contains_address(text: &str, address: IpAddr) -> bool {
     find_addresses(text).iter().any(|(_, found)| *found == address)
 }
 
 /// Returns the first IP address in a URL, or in a list of URLs.
-pub(crate) fn first_address(text: &str) -> Option<IpAddr> {
+pub fn first_address(text: &str) -> Option<IpAddr> {
     find_addresses(text).first().map(|(_, address)| *address)
 }
 

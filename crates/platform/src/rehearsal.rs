@@ -10,24 +10,24 @@ use super::kubeadm::saved_host;
 use super::readdress::first_address;
 use super::relocation::{MoveObstacle, text_of, with_text};
 use super::saved::regular_file_content;
-use crate::platform::layout::{API_SERVER, ETCD};
+use crate::layout::{API_SERVER, ETCD};
 
 mod api_server;
 mod kms;
 
-pub(crate) use kms::{KmsPlugin, find_kms_plugins};
+pub use kms::{KmsPlugin, find_kms_plugins};
 
 /// An address at which nothing listens. A kubelet without an API server runs only static pods.
 const NO_SERVER: &str = "https://127.0.0.1:1";
 
 /// Returns `true` if this machine is a Node, or if that cannot be ruled out.
-pub(crate) fn is_node(manifests: &Path) -> bool {
+pub fn is_node(manifests: &Path) -> bool {
     manifests.with_file_name("kubelet.conf").try_exists().unwrap_or(true)
 }
 
 /// Returns the files that run only etcd, the API server and its KMS plug-ins. They
 /// still have the address of the saved host, which the move replaces.
-pub(crate) fn isolate(mut files: Vec<HostFile>) -> Result<Vec<HostFile>, MoveObstacle> {
+pub fn isolate(mut files: Vec<HostFile>) -> Result<Vec<HostFile>, MoveObstacle> {
     files.retain(|file| !agent_config::is_restored_config(file));
     let Some(host) = saved_host(&files) else { return Ok(files) };
 

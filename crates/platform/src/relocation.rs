@@ -8,84 +8,94 @@ use std::{fs, io};
 use chrono::{DateTime, Utc};
 use etcdr_repository::{FileContent, HostFile};
 use etcdr_schemas::report::RecoverInstruction;
+use etcdr_setup::support::wait::EventCallback;
 
 use super::layout::HostLayout;
 use super::readdress::{AddressChange, replace_addresses};
 use super::saved::{find_saved_file, regular_file_content};
 use crate::Error;
-use crate::error::recover::RecoverError;
-use crate::support::wait::EventCallback;
 
 /// The files outside a platform's own that often have the host's address.
-pub(crate) const FILES_WITH_ADDRESS: [&str; 3] =
+pub const FILES_WITH_ADDRESS: [&str; 3] =
     ["/etc/hosts", "/etc/default/kubelet", "/etc/sysconfig/kubelet"];
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 /// A member that is to run at the address `to`. If that equals `from`, only expired certificates
 /// and the setting for the Node's name change.
-pub(crate) struct Move<'a> {
+pub struct Move<'a> {
     /// The name that the member and its Node keep.
-    pub(crate) name: &'a str,
+    pub name: &'a str,
     /// `true` if this machine takes the place of a saved host.
-    pub(crate) is_new_machine: bool,
-    pub(crate) from: IpAddr,
-    pub(crate) to: IpAddr,
+    pub is_new_machine: bool,
+    /// The address at which the member has run.
+    pub from: IpAddr,
+    /// The address at which it is to run.
+    pub to: IpAddr,
     /// The changes of this host and of any peers.
-    pub(crate) changes: Vec<AddressChange>,
-    pub(crate) layout: &'a HostLayout,
+    pub changes: Vec<AddressChange>,
+    /// The directories in which the recovery keeps its own files.
+    pub layout: &'a HostLayout,
     /// The files that stand in for those which this host lacks.
-    pub(crate) saved: &'a [HostFile],
-    pub(crate) now: DateTime<Utc>,
+    pub saved: &'a [HostFile],
+    /// The time from which new certificates are valid.
+    pub now: DateTime<Utc>,
 }
 
 /// The files that a move changes.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct FileChanges {
+pub struct FileChanges {
     /// The files with their new contents.
-    pub(crate) edited: Vec<HostFile>,
+    pub edited: Vec<HostFile>,
     /// The certificates that must be issued again, for the new address or a new period.
-    pub(crate) reissued: Vec<PathBuf>,
+    pub reissued: Vec<PathBuf>,
     /// Those among them that have expired, and that the cluster needs.
-    pub(crate) expired: Vec<PathBuf>,
+    pub expired: Vec<PathBuf>,
     /// The name that the edits give the Node, which would otherwise be named after the machine.
-    pub(crate) node_name: Option<String>,
+    pub node_name: Option<String>,
 }
 
 /// A reason to refuse a move before any change, with the steps that overcome it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MoveObstacle {
+pub struct MoveObstacle {
     /// The reason, as a clause.
-    pub(crate) reason: String,
-    pub(crate) advice: String,
-    pub(crate) commands: Vec<String>,
+    pub reason: String,
+    /// The way to remove the obstacle, as a sentence.
+    pub advice: String,
+    /// The shell commands that the advice refers to.
+    pub commands: Vec<String>,
 }
 
 /// A member that serves after a move.
-pub(crate) struct Moved<'a> {
-    pub(crate) change: AddressChange,
+pub struct Moved<'a> {
+    /// The old address and the new one.
+    pub change: AddressChange,
     /// The time after which a sign of life proves that it comes from this machine.
-    pub(crate) since: DateTime<Utc>,
-    pub(crate) on_event: EventCallback<'a>,
+    pub since: DateTime<Utc>,
+    /// Receives the progress.
+    pub on_event: EventCallback<'a>,
 }
 
 /// What is done after a move, and what is left to the operator.
 #[derive(Default)]
-pub(crate) struct MoveChecklist {
-    pub(crate) done: Vec<String>,
+pub struct MoveChecklist {
+    /// The steps that were carried out, one sentence each.
+    pub done: Vec<String>,
     /// The tasks that lead the clients to the new address.
-    pub(crate) redirections: Vec<String>,
+    pub redirections: Vec<String>,
     /// The steps that do so.
-    pub(crate) instructions: Vec<RecoverInstruction>,
+    pub instructions: Vec<RecoverInstruction>,
     /// The tasks that can wait.
-    pub(crate) tasks: Vec<String>,
+    pub tasks: Vec<String>,
 }
 
 impl MoveObstacle {
-    pub(crate) fn new(reason: impl Into<String>, advice: impl Into<String>) -> Self {
+    /// Creates an obstacle whose advice needs no command.
+    pub fn new(reason: impl Into<String>, advice: impl Into<String>) -> Self {
         Self { reason: reason.into(), advice: advice.into(), commands: Vec::new() }
     }
 
-    pub(crate) fn with_command(mut self, command: String) -> Self {
+    /// Adds a shell command to the advice.
+    pub fn with_command(mut self, command: String) -> Self {
         self.commands.push(command);
         self
     }
@@ -93,7 +103,7 @@ impl MoveObstacle {
 
 impl From<MoveObstacle> for Error {
     fn from(MoveObstacle { reason, advice, commands }: MoveObstacle) -> Self {
-        RecoverError::CannotMove { reason, advice, commands }.into()
+        Error::CannotMove { reason, advice, commands }
     }
 }
 
@@ -118,7 +128,7 @@ impl Move<'_> {
     }
 
     /// Returns `file` with the new addresses, or `None` if it has none of the old ones.
-    pub(crate) fn readdress(&self, file: &HostFile) -> Option<HostFile> {
+    pub fn readdress(&self, file: &HostFile) -> Option<HostFile> {
         let text = text_of(file);
         let replaced = replace_addresses(&text, &self.changes);
         if replaced == text {
@@ -153,16 +163,18 @@ pub(super) fn read_host_file(path: &Path) -> io::Result<HostFile> {
     })
 }
 
-pub(crate) fn text_of(file: &HostFile) -> String {
+/// Returns the text of a saved file. It is empty unless that is a regular file.
+pub fn text_of(file: &HostFile) -> String {
     String::from_utf8_lossy(regular_file_content(file).unwrap_or_default()).into_owned()
 }
 
-pub(crate) fn with_text(file: &HostFile, text: String) -> HostFile {
+/// Returns `file` with other content, and with its owner and permissions.
+pub fn with_text(file: &HostFile, text: String) -> HostFile {
     HostFile { content: FileContent::Bytes(text.into()), ..file.clone() }
 }
 
 /// Adds `newer` to `files`, in the place of any file with the same path.
-pub(crate) fn overlay(files: &mut Vec<HostFile>, newer: &[HostFile]) {
+pub fn overlay(files: &mut Vec<HostFile>, newer: &[HostFile]) {
     files.retain(|file| newer.iter().all(|other| other.path != file.path));
     files.extend_from_slice(newer);
 }

@@ -12,15 +12,17 @@ use etcdr_schemas::manifest::Member;
 use super::SavedFiles;
 use super::pki::is_authority;
 use super::server_token::{Token, is_k3s_or_rke2_token};
-use crate::Error;
 
 /// The files that describe a host.
-pub(crate) enum HostView<'a> {
+pub enum HostView<'a> {
+    /// The files that exist on this host now.
     OnDisk,
+    /// Only the files that were saved with a snapshot.
     Saved(&'a [HostFile]),
     /// This host, once its missing files have been restored. The detection removes the `saved`
     /// files that must not be.
     Restored {
+        /// The saved files, which the search reduces to those that apply to this host.
         saved: &'a mut Option<SavedFiles>,
         /// The files that a move is about to replace, in their new versions.
         staged: &'a [HostFile],
@@ -35,14 +37,14 @@ pub(crate) enum HostView<'a> {
 
 impl SavedFiles {
     /// Returns the saved content of the regular file at `path`, or `None` if it was not saved.
-    pub(crate) fn content(&self, path: &Path) -> Option<&[u8]> {
+    pub fn content(&self, path: &Path) -> Option<&[u8]> {
         regular_file_content(find_saved_file(&self.files, path)?)
     }
 
     /// Returns the CA files, service account keys and server tokens on this host that differ from
     /// the saved ones. A difference shows that this host was set up as a new cluster.
     #[must_use]
-    pub(crate) fn mismatched_ca_files(&self) -> Vec<PathBuf> {
+    pub fn mismatched_ca_files(&self) -> Vec<PathBuf> {
         let mut mismatched = Vec::new();
         for file in &self.files {
             let is_token = is_k3s_or_rke2_token(&file.path);
@@ -70,7 +72,7 @@ fn bootstrap_key_of(token: &[u8]) -> Option<String> {
 }
 
 /// Returns the content of a saved file, or `None` if it is a symbolic link.
-pub(crate) fn regular_file_content(file: &HostFile) -> Option<&[u8]> {
+pub fn regular_file_content(file: &HostFile) -> Option<&[u8]> {
     match &file.content {
         FileContent::Bytes(bytes) => Some(bytes),
         FileContent::Link(_) => None,
@@ -97,10 +99,7 @@ pub(super) fn find_saved_file<'f>(files: &'f [HostFile], path: &Path) -> Option<
 }
 
 /// Returns the saved CA certificate, client certificate and key that `connect` refers to.
-pub(crate) fn find_saved_tls_files(
-    connect: &ConnectOptions,
-    files: &[HostFile],
-) -> Option<[HostFile; 3]> {
+pub fn find_saved_tls_files(connect: &ConnectOptions, files: &[HostFile]) -> Option<[HostFile; 3]> {
     let cacert = find_saved_file(files, connect.cacert.as_ref()?)?;
     let cert = find_saved_file(files, connect.cert.as_ref()?)?;
     let key = find_saved_file(files, connect.key.as_ref()?)?;
@@ -109,11 +108,11 @@ pub(crate) fn find_saved_tls_files(
 
 /// Writes the result of [`find_saved_tls_files`] to temporary files, and makes `connect` use them.
 /// The files exist until the returned handles are dropped.
-pub(crate) fn use_saved_tls_files(
+pub fn use_saved_tls_files<E: From<std::io::Error>>(
     connect: &mut ConnectOptions,
     files: &[HostFile; 3],
-    new_file: &dyn Fn() -> Result<OutFile, Error>,
-) -> Result<Vec<OutFile>, Error> {
+    new_file: &dyn Fn() -> Result<OutFile, E>,
+) -> Result<Vec<OutFile>, E> {
     let paths = [&mut connect.cacert, &mut connect.cert, &mut connect.key];
     let mut handles = Vec::new();
     for (path, file) in paths.into_iter().zip(files) {

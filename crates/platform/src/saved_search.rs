@@ -22,31 +22,33 @@ use super::saved::{find_saved_file, find_saved_tls_files, regular_file_content};
 use super::server_token::is_k3s_or_rke2_token;
 use super::systemd::search::saved_unit;
 use super::{SavedFiles, agent_config};
-use crate::platform::layout::{API_SERVER, ETCD};
-use crate::platform::this_host;
+use crate::layout::{API_SERVER, ETCD};
+use crate::this_host;
 
 /// A host that a new machine can take over.
 #[derive(Debug, Clone)]
-pub(crate) struct SavedHost {
-    pub(crate) member: LocalMember,
+pub struct SavedHost {
+    /// Its member, according to the saved files.
+    pub member: LocalMember,
     /// All of its newest files.
-    pub(crate) files: SavedFiles,
+    pub files: SavedFiles,
 }
 
 /// The host that has saved the files of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum FileSaver {
+pub enum FileSaver {
+    /// A host with this name.
     Named(String),
     /// The snapshot names no host, so the ID of its member stands for one.
     Unnamed(Option<MemberId>),
 }
 
 /// The saver of each snapshot whose manifest has been read, or `None` if it has no host files.
-pub(crate) type FileSavers = BTreeMap<SnapshotId, Option<FileSaver>>;
+pub type FileSavers = BTreeMap<SnapshotId, Option<FileSaver>>;
 
 impl FileSaver {
     /// Returns `None` if the snapshot has no host files.
-    pub(crate) fn of(manifest: &Manifest) -> Option<Self> {
+    pub fn of(manifest: &Manifest) -> Option<Self> {
         let name = manifest.files.as_ref()?.host.clone();
         Some(name.map_or(Self::Unnamed(manifest.source.member_id), Self::Named))
     }
@@ -54,21 +56,21 @@ impl FileSaver {
 
 /// The search for the hosts that have saved their files.
 #[derive(Default)]
-pub(crate) struct SavedHostSearch<'a> {
+pub struct SavedHostSearch<'a> {
     /// The name of this host.
-    pub(crate) host_name: Option<&'a str>,
+    pub host_name: Option<&'a str>,
     /// The member whose files are needed in addition to this host's.
-    pub(crate) wanted: Option<&'a str>,
+    pub wanted: Option<&'a str>,
     /// Whether this host has no settings, so that only its address or name identifies it.
-    pub(crate) is_blank: bool,
+    pub is_blank: bool,
     /// The savers that are already known. Only one manifest of each is read again.
-    pub(crate) savers: FileSavers,
+    pub savers: FileSavers,
     /// The members in the newest snapshot that has files.
-    pub(crate) newest_members: Option<Vec<Member>>,
+    pub newest_members: Option<Vec<Member>>,
     /// The hosts that the search has passed.
-    pub(crate) found: Vec<SavedHost>,
+    pub found: Vec<SavedHost>,
     /// The directories of the files in each snapshot that the search has read.
-    pub(crate) directories: BTreeMap<SnapshotId, Vec<HostDirectory>>,
+    pub directories: BTreeMap<SnapshotId, Vec<HostDirectory>>,
 }
 
 impl SavedHostSearch<'_> {
@@ -84,7 +86,7 @@ impl SavedHostSearch<'_> {
 
     /// Returns `true` if the member has left the address of its `saved` settings, and has saved
     /// files at another one. A blank machine with the former address must take over those.
-    pub(crate) fn is_superseded(&self, saved: &LocalMember) -> bool {
+    pub fn is_superseded(&self, saved: &LocalMember) -> bool {
         if !self.is_blank {
             return false;
         }
@@ -101,14 +103,15 @@ impl SavedHostSearch<'_> {
         current != former && !is_still_listed
     }
 
-    pub(crate) fn lacks_wanted(&self) -> bool {
+    /// Returns `true` if a host was asked for by name, and has not been found.
+    pub fn lacks_wanted(&self) -> bool {
         self.wanted.is_some_and(|name| self.found.iter().all(|host| host.member.name != name))
     }
 }
 
 impl SavedFiles {
     /// Returns the files of a host that is moving, in their new versions.
-    pub(crate) fn of_move(snapshot: SnapshotId, files: Vec<HostFile>) -> Self {
+    pub fn of_move(snapshot: SnapshotId, files: Vec<HostFile>) -> Self {
         Self::for_this_host(snapshot, files, |_| true)
     }
 
@@ -131,7 +134,7 @@ impl SavedFiles {
 
     /// Like [`Self::find`], but also recognizes hosts without kubeadm's manifests: by the peer URLs
     /// of their systemd unit, or else by their name.
-    pub(crate) async fn find_for_host(
+    pub async fn find_for_host(
         repository: &Repository,
         cluster: &ClusterName,
         snapshots: impl Iterator<Item = SnapshotId>,
@@ -292,7 +295,7 @@ impl SavedFiles {
     }
 
     /// Returns the data directory in the saved settings of the host `host_name`.
-    pub(crate) fn data_dir(&self, host_name: &str, unit: Option<&str>) -> Option<PathBuf> {
+    pub fn data_dir(&self, host_name: &str, unit: Option<&str>) -> Option<PathBuf> {
         Some(saved_member(&self.files, host_name, unit)?.data_dir)
     }
 }
@@ -344,7 +347,7 @@ fn with_local_owners(mut saved: HostArchive, saver: Option<&str>) -> HostArchive
 }
 
 /// Compares two host names without their domains.
-pub(crate) fn is_same_host_name(first: &str, second: &str) -> bool {
+pub fn is_same_host_name(first: &str, second: &str) -> bool {
     short_name(first) == short_name(second)
 }
 

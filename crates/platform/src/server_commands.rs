@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use etcdr_schemas::address::with_port;
 use etcdr_schemas::message::quote;
 
-use crate::platform::instructions::{format_abbreviated_list, quote_paths};
+use crate::instructions::{format_abbreviated_list, quote_paths};
 
 /// The settings of one server that its commands depend on.
 #[derive(Debug, Clone)]
-pub(crate) struct ServerCommands {
+pub struct ServerCommands {
     /// `k3s` or `rke2`.
     pub(crate) distribution: &'static str,
     pub(crate) program: PathBuf,
@@ -109,7 +109,7 @@ impl ServerCommands {
 
 /// Returns the advice to install the version that these stored Nodes report, if they report one of
 /// k3s or RKE2.
-pub(crate) fn describe_version<'a>(nodes: impl Iterator<Item = &'a [u8]>) -> Option<String> {
+pub fn describe_version<'a>(nodes: impl Iterator<Item = &'a [u8]>) -> Option<String> {
     let mut versions = BTreeSet::new();
     for node in nodes {
         let words = node.split(|byte| !byte.is_ascii_alphanumeric() && !b".+-".contains(byte));

@@ -15,17 +15,16 @@ use etcdr_restore_engine::outfile;
 use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::{ReadAt, Sha256Digest, SnapshotId};
+use etcdr_setup::support::text_file::read_text;
 use tokio::task::spawn_blocking;
 
 use super::layout::{host_file_error, list_paths_with_prefix};
 use super::snapshot_files::{SavedFileSearch, Searched};
 use crate::Error;
-use crate::platform::instructions::quote_paths;
-use crate::support::text_file::read_text;
+use crate::instructions::quote_paths;
 
 /// The reason why data without a bootstrap key does not fit a server.
-pub(crate) const NO_BOOTSTRAP_KEY: &str =
-    "the data has no bootstrap key, so it is not from k3s or RKE2";
+pub const NO_BOOTSTRAP_KEY: &str = "the data has no bootstrap key, so it is not from k3s or RKE2";
 const KEY_PREFIX: &str = "/bootstrap/";
 const KEY_PREFIX_END: &str = "/bootstrap0";
 const HASH_DIGITS: usize = 12;
@@ -34,19 +33,19 @@ const MAX_KEYS: u8 = 100;
 
 /// A token, in its short form or as `K10<CA hash>::<user>:<secret>`. It cannot be printed.
 #[derive(Clone)]
-pub(crate) struct Token(String);
+pub struct Token(String);
 
 /// The bootstrap keys of a database. Other platforms have none.
 #[derive(Debug, Default)]
-pub(crate) struct BootstrapKeys(BTreeSet<String>);
+pub struct BootstrapKeys(BTreeSet<String>);
 
 /// The tokens of one server.
 #[derive(Debug, Clone)]
-pub(crate) struct TokenStore {
+pub struct TokenStore {
     /// The file that the server writes, and that it reads unless a token is configured.
-    pub(crate) file: PathBuf,
+    pub file: PathBuf,
     /// The token in the user's settings, and the files that may set it.
-    pub(crate) configured: Option<(Token, Vec<PathBuf>)>,
+    pub configured: Option<(Token, Vec<PathBuf>)>,
     /// The directory in which recoveries keep every token that they have used or replaced.
     pub(crate) kept_dir: PathBuf,
 }
@@ -58,7 +57,8 @@ impl fmt::Debug for Token {
 }
 
 impl Token {
-    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+    /// Reads the content of a token file. Returns `None` if it has no secret.
+    pub fn parse(text: &[u8]) -> Option<Self> {
         let token = Self(String::from_utf8_lossy(text).trim().to_owned());
         if token.secret().is_empty() { None } else { Some(token) }
     }
@@ -114,7 +114,7 @@ fn select_bootstrap_key(row: RowKey, record: &KeyValue<'_>) -> Option<((String, 
 
 impl BootstrapKeys {
     /// Scans the records that `open` returns. That function may block.
-    pub(crate) async fn of_database<R: ReadAt>(
+    pub async fn of_database<R: ReadAt>(
         open: impl FnOnce() -> etcdr_restore_engine::Result<Rows<R>> + Send + 'static,
     ) -> Result<Self, Error> {
         spawn_blocking(move || {
@@ -136,7 +136,8 @@ impl BootstrapKeys {
         .await?
     }
 
-    pub(crate) async fn of_cluster(client: &Client) -> Result<Self, etcdr_node::Error> {
+    /// Reads the names of the bootstrap keys from a running cluster.
+    pub async fn of_cluster(client: &Client) -> Result<Self, etcdr_node::Error> {
         let request = RangeRequest {
             key: KEY_PREFIX.into(),
             range_end: KEY_PREFIX_END.into(),
@@ -148,16 +149,18 @@ impl BootstrapKeys {
         Ok(Self(records.iter().filter_map(|record| parse_bootstrap_key(&record.key)).collect()))
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns `true` if the data has no bootstrap key.
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn accept(&self, token: &Token) -> bool {
+    /// Returns `true` if `token` is the one from which one of the keys was derived.
+    pub fn accept(&self, token: &Token) -> bool {
         self.0.contains(&token.bootstrap_key())
     }
 
     /// Searches the host files of every snapshot, newest first, because of token rotations.
-    pub(crate) async fn find_saved_token(
+    pub async fn find_saved_token(
         &self,
         search: SavedFileSearch<'_>,
     ) -> Result<Searched<(SnapshotId, Token)>, Error> {
@@ -185,12 +188,13 @@ impl BootstrapKeys {
 }
 
 impl TokenStore {
-    pub(crate) fn current(&self) -> Result<Option<Token>, Error> {
+    /// Reads the token that this host's server uses, if it has one.
+    pub fn current(&self) -> Result<Option<Token>, Error> {
         Token::read(&self.file)
     }
 
     /// Returns the token on this host that matches `keys`. It may have been moved aside.
-    pub(crate) fn find(&self, keys: &BootstrapKeys) -> Result<Option<Token>, Error> {
+    pub fn find(&self, keys: &BootstrapKeys) -> Result<Option<Token>, Error> {
         let own = [self.file.clone(), self.file.with_extension("etcdr-before")];
         for path in own.into_iter().chain(list_paths_with_prefix(&self.kept_dir, "")) {
             if let Some(token) = Token::read(&path)?
@@ -209,12 +213,12 @@ impl TokenStore {
     }
 
     /// Stores `token` for a start after an interruption, or for `--undo`.
-    pub(crate) fn keep(&self, token: &Token) -> Result<(), Error> {
+    pub fn keep(&self, token: &Token) -> Result<(), Error> {
         token.write(&self.kept_dir.join(token.hash()))
     }
 
     /// Makes `token` the server's, and keeps the old one. The server must be held down.
-    pub(crate) fn install(&self, token: &Token) -> Result<(), Error> {
+    pub fn install(&self, token: &Token) -> Result<(), Error> {
         if let Some(old) = self.current()? {
             self.keep(&old)?;
         }
@@ -222,7 +226,7 @@ impl TokenStore {
     }
 
     /// Returns the command that disables a token in a configuration file or an environment file.
-    pub(crate) fn removal_command(files: &[PathBuf]) -> String {
+    pub fn removal_command(files: &[PathBuf]) -> String {
         let pattern = "^(token(-file)?:|(K3S|RKE2)_TOKEN(_FILE)?=)";
         format!("sed -Ei --follow-symlinks 's/{pattern}/# &/' {}", quote_paths(files))
     }

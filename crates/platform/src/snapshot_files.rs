@@ -9,15 +9,20 @@ use crate::Error;
 
 /// The host files in the snapshots of one cluster.
 #[derive(Clone, Copy)]
-pub(crate) struct SavedFileSearch<'a> {
-    pub(crate) repository: &'a Repository,
-    pub(crate) cluster: &'a ClusterName,
-    pub(crate) identities: &'a Identities,
+pub struct SavedFileSearch<'a> {
+    /// The repository that has the snapshots.
+    pub repository: &'a Repository,
+    /// The name under which they are stored.
+    pub cluster: &'a ClusterName,
+    /// The keys that decrypt the host files.
+    pub identities: &'a Identities,
 }
 
 /// The result of a search.
-pub(crate) enum Searched<T> {
+pub enum Searched<T> {
+    /// The visitor has ended the search with this value.
     Found(T),
+    /// The snapshots have host files, but none ended the search.
     Missing,
     /// None of the snapshots has host files.
     NoHostFiles,
@@ -25,7 +30,7 @@ pub(crate) enum Searched<T> {
 
 impl SavedFileSearch<'_> {
     /// Returns all snapshots, newest first.
-    pub(crate) async fn list(self) -> Result<Vec<SnapshotId>, Error> {
+    pub async fn list(self) -> Result<Vec<SnapshotId>, Error> {
         let mut ids = self.repository.list(self.cluster).await?.ids;
         ids.sort_by(|left, right| right.cmp(left));
         Ok(ids)
@@ -35,7 +40,7 @@ impl SavedFileSearch<'_> {
     ///
     /// # Errors
     /// Fails if nothing is found and some files cannot be read, because they may have it.
-    pub(crate) async fn run<T>(
+    pub async fn run<T>(
         self,
         ids: Vec<SnapshotId>,
         mut visit: impl FnMut(SnapshotId, &[HostFile]) -> ControlFlow<T>,

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use etcdr_node::ProcessFilter;
-
-use crate::support::wait::{EventCallback, PollTimer};
+use etcdr_setup::support::wait::{EventCallback, PollTimer};
 
 /// The age up to which a process that is not ready may just be starting.
 const MAX_STARTING_AGE: Duration = Duration::from_secs(120);
@@ -34,7 +33,7 @@ fn may_be_starting(
 
 /// Waits while a program is starting. Returns `None` if it was not starting in the first place, and
 /// otherwise whether it still is.
-pub(crate) async fn wait_while_starting<F: Future<Output = bool>>(
+pub async fn wait_while_starting<F: Future<Output = bool>>(
     on_event: EventCallback<'_>,
     program: &str,
     process: &ProcessFilter,

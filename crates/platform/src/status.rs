@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use etcdr_node::ProcessStatus;
 use etcdr_schemas::message::quote;
+use etcdr_setup::support::response_timeout::response_timeout;
 
-use crate::platform::instructions::quote_paths;
-use crate::platform::program::run_program;
-use crate::support::response_timeout::response_timeout;
+use crate::instructions::quote_paths;
+use crate::program::run_program;
 
 /// The maximum time to wait for `systemctl`, `journalctl` or the container runtime.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -17,7 +17,8 @@ pub(super) const ETCD_START_TIME: Duration = Duration::from_secs(60);
 
 /// The state of etcd's process, as far as its service shows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) enum ProcessState {
+pub enum ProcessState {
+    /// The process exists.
     Running,
     /// etcd was stopped, or has not been started.
     Stopped,
@@ -38,37 +39,42 @@ pub(crate) enum ProcessState {
 
 /// A reason why the service manager does not get as far as running etcd, and the way to remove it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StartObstacle {
+pub struct StartObstacle {
     /// The stable code of the cause.
-    pub(crate) code: &'static str,
+    pub code: &'static str,
     /// The obstacle, as a clause.
-    pub(crate) summary: String,
-    pub(crate) removal: Removal,
-    pub(crate) persistence: Persistence,
+    pub summary: String,
+    /// The way to remove it.
+    pub removal: Removal,
+    /// Whether new data would remove it too.
+    pub persistence: Persistence,
 }
 
 /// The way to remove a [`StartObstacle`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Removal {
+pub enum Removal {
     /// Starting etcd is enough. Contains the sentences that say so, without the last period.
     Start(&'static str),
     /// `command` removes it, so the start can follow on the same line.
     Command {
         /// The imperative that describes `command`.
         action: &'static str,
+        /// The shell command that does it.
         command: String,
     },
     /// The operator removes it with the help of `command`, and then starts etcd.
     Manual {
         /// The sentences that introduce `command`.
         advice: &'static str,
+        /// The shell command that the operator runs.
         command: String,
     },
 }
 
 /// Whether a [`StartObstacle`] would remain after a restore or a join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Persistence {
+pub enum Persistence {
+    /// etcd would not start with new data either.
     Remains,
     /// Only the last start shows the obstacle, which lost data may have caused.
     UnlessDataIsLost,
@@ -78,22 +84,23 @@ pub(crate) enum Persistence {
 
 /// The state of etcd's service.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct ServiceStatus {
-    pub(crate) process: ProcessState,
+pub struct ServiceStatus {
+    /// The state of etcd's process.
+    pub process: ProcessState,
     /// The obstacles to the next start, in the order to remove them.
-    pub(crate) obstacles: Vec<StartObstacle>,
+    pub obstacles: Vec<StartObstacle>,
     /// The time that etcd, or what starts it, may still need without help.
-    pub(crate) time_to_start: Option<Duration>,
+    pub time_to_start: Option<Duration>,
     /// `true` if systemd has given up on the unit, possibly at its start limit.
-    pub(crate) has_failed_unit: bool,
+    pub has_failed_unit: bool,
     /// `true` if etcd runs or is about to be started. Not every platform sets it.
-    pub(crate) is_active: bool,
+    pub is_active: bool,
     /// The ID of etcd's process.
-    pub(crate) pid: Option<i32>,
+    pub pid: Option<i32>,
     /// The ID and the name of another process that has locked the database.
-    pub(crate) lock_holder: Option<(i32, String)>,
+    pub lock_holder: Option<(i32, String)>,
     /// The peer certificate and its problem, if the other members would reject it.
-    pub(crate) rejected_certificate: Option<(PathBuf, &'static str)>,
+    pub rejected_certificate: Option<(PathBuf, &'static str)>,
 }
 
 impl ServiceStatus {
@@ -115,25 +122,27 @@ impl ServiceStatus {
 
 /// The commands and the files with which an operator controls etcd.
 #[derive(Default)]
-pub(crate) struct ServiceCommands {
+pub struct ServiceCommands {
     /// Starts etcd with its current settings, without waiting for a quorum.
-    pub(crate) start: String,
+    pub start: String,
     /// The text to append to an explanation of `start`, if the start is slow.
-    pub(crate) start_delay: &'static str,
-    pub(crate) show_log: String,
+    pub start_delay: &'static str,
+    /// The command that shows etcd's log.
+    pub show_log: String,
     /// Shows the log of the API server, if that runs on this host.
-    pub(crate) show_api_server_log: Option<String>,
+    pub show_api_server_log: Option<String>,
     /// The advice and the command that create the missing certificates, if a tool manages them.
     pub(crate) create_certificates: Option<(&'static str, &'static str)>,
     /// The advice and the command that renew the certificates, if a tool manages them.
-    pub(crate) renew_certificates: Option<(&'static str, String)>,
+    pub renew_certificates: Option<(&'static str, String)>,
     /// The setting that selects the data directory.
-    pub(crate) data_dir_setting: &'static str,
-    pub(crate) settings_files: Vec<PathBuf>,
+    pub data_dir_setting: &'static str,
+    /// The files that have etcd's settings.
+    pub settings_files: Vec<PathBuf>,
 }
 
 /// Returns the command that finds `text` in etcd's settings, which are in `files`.
-pub(crate) fn search_command(files: &[PathBuf], text: &str) -> String {
+pub fn search_command(files: &[PathBuf], text: &str) -> String {
     format!("grep -Hni -e {} {}", quote(text), quote_paths(files))
 }
 

@@ -10,6 +10,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etcdr_repository::{FileContent, HostFile};
 use etcdr_restore_engine::{durable, outfile};
+use etcdr_setup::state;
 use serde::{Deserialize, Serialize};
 
 use super::host_file;
@@ -17,24 +18,24 @@ use super::layout::{HostLayout, host_file_error};
 use super::relocation::read_host_file;
 use super::saved::regular_file_content;
 use crate::Error;
-use crate::setup::state;
 
 const MAX_RECORD_BYTES: u64 = 64 << 20;
 
 /// The files of a move.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct FileSwap {
+pub struct FileSwap {
     /// The files to write, in order.
-    pub(crate) new: Files,
+    pub new: Files,
     /// The files that they replace.
     old: Files,
     /// The saved files that the host already has. A resumed move reads its settings from all.
-    pub(crate) unchanged: Files,
+    pub unchanged: Files,
 }
 
+/// The files on one side of a swap, with their content.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(into = "Vec<StoredFile>", try_from = "Vec<StoredFile>")]
-pub(crate) struct Files(pub(crate) Vec<HostFile>);
+pub struct Files(pub Vec<HostFile>);
 
 #[derive(Serialize, Deserialize)]
 struct StoredFile {
@@ -79,7 +80,7 @@ impl TryFrom<Vec<StoredFile>> for Files {
 
 impl FileSwap {
     /// Plans to write the `changed` files, and the `saved` ones that this host lacks.
-    pub(crate) fn plan(
+    pub fn plan(
         layout: &HostLayout,
         saved: &[HostFile],
         changed: &[HostFile],
@@ -111,22 +112,25 @@ impl FileSwap {
         Ok(Self { new: Files(new), old: Files(old), unchanged: Files(unchanged) })
     }
 
-    pub(crate) fn store(&self, path: &Path) -> Result<(), Error> {
+    /// Writes the swap to `path`, so that an interrupted recovery can finish or undo it.
+    pub fn store(&self, path: &Path) -> Result<(), Error> {
         state::write_json(path, self).map_err(host_file_error(path))
     }
 
-    pub(crate) fn load(path: &Path) -> Result<Self, Error> {
+    /// Reads a swap that [`Self::store`] has written. A missing file is an error.
+    pub fn load(path: &Path) -> Result<Self, Error> {
         let swap =
             state::read_json_with_limit(path, MAX_RECORD_BYTES).map_err(host_file_error(path))?;
         swap.ok_or_else(|| host_file_error(path)(io::ErrorKind::NotFound.into()))
     }
 
-    pub(crate) fn paths(&self) -> Vec<PathBuf> {
+    /// Returns the paths of the files that the swap writes.
+    pub fn paths(&self) -> Vec<PathBuf> {
         self.new.0.iter().map(|file| file.path.clone()).collect()
     }
 
     /// Writes the new files. etcd must be held down.
-    pub(crate) fn apply(&self, layout: &HostLayout) -> Result<(), Error> {
+    pub fn apply(&self, layout: &HostLayout) -> Result<(), Error> {
         for file in &self.new.0 {
             let destination = layout.destination(&file.path);
             replace(&destination, Some(file)).map_err(host_file_error(&destination))?;
@@ -136,7 +140,7 @@ impl FileSwap {
 
     /// Puts the old files back, and removes those that had none. A file that has been edited since
     /// is kept in the journal's directory. etcd must be held down.
-    pub(crate) fn revert(&self, layout: &HostLayout) -> Result<(), Error> {
+    pub fn revert(&self, layout: &HostLayout) -> Result<(), Error> {
         for new in self.new.0.iter().rev() {
             let destination = layout.destination(&new.path);
             let old = self.old.0.iter().find(|old| old.path == new.path);
@@ -185,7 +189,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use crate::platform::relocation::with_text;
+    use crate::relocation::with_text;
 
     #[test]
     fn swap_is_repeatable_and_its_reversal_loses_no_edit() {

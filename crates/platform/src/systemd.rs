@@ -2,7 +2,7 @@
 
 pub(super) mod control;
 pub(super) mod health;
-pub(crate) mod obstacles;
+pub mod obstacles;
 mod properties;
 mod relocation;
 pub(super) mod search;
@@ -18,6 +18,7 @@ use etcdr_node::{ConnectOptions, ProcessFilter};
 use etcdr_repository::HostFile;
 use etcdr_schemas::address::port_of;
 use etcdr_schemas::manifest::Member;
+use etcdr_setup::support::wait::EventCallback;
 
 use self::control::UnitControl;
 use self::units::{Unit, serves_endpoint};
@@ -31,8 +32,7 @@ use super::readdress::first_address;
 use super::relocation::{FileChanges, Move, MoveChecklist, MoveObstacle, Moved};
 use super::status::{ServiceCommands, ServiceStatus};
 use crate::Error;
-use crate::platform::this_host::lacks_address;
-use crate::support::wait::EventCallback;
+use crate::this_host::lacks_address;
 
 #[derive(Debug)]
 struct Systemd {

@@ -29,13 +29,13 @@ pub fn has_url(host_name: &str, url: &str) -> bool {
 }
 
 /// Returns `true` if no process on this host can listen on `address`.
-pub(crate) fn lacks_address(address: IpAddr) -> bool {
+pub fn lacks_address(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
 }
 
 /// Returns `true` if `address` is assigned to this host. Only local addresses can be bound, so this
 /// tries to bind it. Returns `false` on a system that allows binding any address.
-pub(crate) fn has_address(address: IpAddr) -> bool {
+pub fn has_address(address: IpAddr) -> bool {
     can_bind(address) && !can_bind(UNASSIGNED_ADDRESS)
 }
 

@@ -7,17 +7,18 @@ use super::server_commands::ServerCommands;
 use super::server_token::is_k3s_or_rke2_token;
 
 /// The default etcd data directories of Linux packages and Kubernetes distributions.
-pub(crate) const DEFAULT_DATA_DIRS: [&str; 4] = [
+pub const DEFAULT_DATA_DIRS: [&str; 4] = [
     "/var/lib/etcd",
     "/var/lib/etcd/default",
     "/var/lib/rancher/k3s/server/db/etcd",
     "/var/lib/rancher/rke2/server/db/etcd",
 ];
 
-pub(crate) const NO_MEMBER_FINDING: &str = "This host has no etcd.yaml from kubeadm";
+/// The finding for a host on which no member was detected.
+pub const NO_MEMBER_FINDING: &str = "This host has no etcd.yaml from kubeadm";
 
 /// Recognizes k3s or RKE2 without a unit, by the path of the data directory or of the saved token.
-pub(crate) fn guess_server(data_dir: &Path, saved: Option<&SavedFiles>) -> Option<ServerCommands> {
+pub fn guess_server(data_dir: &Path, saved: Option<&SavedFiles>) -> Option<ServerCommands> {
     let token = saved_server_token_path(saved);
     for distribution in ["k3s", "rke2"] {
         if has_component(data_dir, distribution)
@@ -41,7 +42,7 @@ fn saved_server_token_path(saved: Option<&SavedFiles>) -> Option<&Path> {
 
 /// Detects the data directory of a host without static pods, from the saved server token or the
 /// directories that exist.
-pub(crate) fn default_data_dir(saved: Option<&SavedFiles>) -> PathBuf {
+pub fn default_data_dir(saved: Option<&SavedFiles>) -> PathBuf {
     if let Some(token) = saved_server_token_path(saved) {
         return token.with_file_name("db/etcd");
     }

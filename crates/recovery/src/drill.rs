@@ -51,18 +51,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use defects::DefectFacts;
+use etcdr_backup::lookup::files::FileRepository;
 use etcdr_schemas::report::{
     DefectOutcome, DrillCheck, DrillOutcome, DrillReport, DrillRun, DrillVerdict, PlantedDefect,
 };
 use etcdr_schemas::{DrillId, ExitCode, Message, Notice};
+use etcdr_setup::settings::Settings;
 use outcome::ScenarioOutcome;
 pub use request::{Caller, Choice, DrillRequest, EtcdChoice, ExpectedPrefix, Limits, Probes};
 pub use sandbox::clean;
 use scenario::DrillContext;
 
 use crate::Error;
-use crate::lookup::files::FileRepository;
-use crate::setup::settings::Settings;
 
 /// The time that an interrupted drill has to stop its members and remove its sandbox.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -262,6 +262,6 @@ fn evaluate_defect_detection(run: DrillRun, facts: &DefectFacts) -> (DefectOutco
 }
 
 /// Wraps an error that prevented the drill from starting.
-fn drill_not_started_error(error: Error) -> Error {
-    Error::NoDrill(Box::new(error))
+fn drill_not_started_error(error: impl Into<Error>) -> Error {
+    Error::NoDrill(Box::new(error.into()))
 }

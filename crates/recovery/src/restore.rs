@@ -16,6 +16,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive::writing::accounts::stale_accounts_warning;
+use etcdr_backup::archive::{Finder, FoundPoint, LastChange, WrittenPoint};
+use etcdr_backup::lookup::StoredSnapshot;
+use etcdr_backup::save::v2_store::v2_keys_warning;
 use etcdr_repository::catalog::HighestRevision;
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName, unpack};
 use etcdr_restore_engine::durable::Disk;
@@ -32,8 +36,14 @@ use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId};
+use etcdr_setup::Clock;
+use etcdr_setup::support::download_cache::with_short_cache;
+use etcdr_setup::support::file_stamp::FileStamp;
+use etcdr_setup::support::response_timeout::response_timeout;
+use etcdr_setup::support::stop::{StopFlag, StoppableProgress};
+use etcdr_setup::trust::memory::Memory;
 pub use export::export_with_bumped_revision;
-pub(crate) use file::open_fetched;
+pub use file::open_fetched;
 pub use file::open_file;
 pub use nested::check_no_nested_data;
 pub use replay::open_with_replay;
@@ -42,25 +52,16 @@ pub use source::{Fallback, open_source};
 pub(crate) use source::{Restorable, open, open_unconfirmed};
 use tokio::task::spawn_blocking;
 
-use crate::archive::writing::accounts::stale_accounts_warning;
-use crate::archive::{Finder, FoundPoint, LastChange, WrittenPoint};
+use crate::Error;
 pub use crate::error::restore::{RestoreRefusal, ServingCluster, ServingState};
-use crate::lookup::StoredSnapshot;
-use crate::save::v2_store::v2_keys_warning;
-use crate::setup::trust::memory::Memory;
-use crate::support::download_cache::with_short_cache;
-use crate::support::file_stamp::FileStamp;
-use crate::support::response_timeout::response_timeout;
-use crate::support::stop::{StopFlag, StoppableProgress};
-use crate::{Clock, Error};
 
 mod export;
 mod file;
-pub(crate) mod members;
+pub mod members;
 mod nested;
 pub mod old_cluster;
 mod replay;
-pub(crate) mod revision;
+pub mod revision;
 mod source;
 
 /// A blocking iterator over the bytes of a decrypted and decompressed snapshot file.
@@ -217,7 +218,7 @@ fn untrusted_revisions_notice(highest: &HighestRevision) -> Option<Notice> {
 ///
 /// # Errors
 /// Fails if the repository cannot be read.
-pub(crate) async fn previous_snapshot(
+pub async fn previous_snapshot(
     repository: &Repository,
     cluster: &ClusterName,
     damaged: &SnapshotId,
@@ -361,16 +362,17 @@ impl OpenedSource {
     }
 
     /// Returns the database file, if it was written for this restore.
-    pub(crate) fn written_database_path(&self) -> Option<&Path> {
+    pub fn written_database_path(&self) -> Option<&Path> {
         if let SourceBytes::File(path) = &self.bytes { Some(path) } else { None }
     }
 
     /// Returns the result of the WAL replay, if there was one.
-    pub(crate) const fn salvage(&self) -> Option<&Salvage> {
+    pub const fn salvage(&self) -> Option<&Salvage> {
         self.salvage.as_ref()
     }
 
-    pub(crate) fn notices(&self) -> &[Notice] {
+    /// Returns the warnings and notes from opening the source.
+    pub fn notices(&self) -> &[Notice] {
         &self.notices
     }
 
@@ -392,7 +394,8 @@ impl OpenedSource {
     /// `options` has a higher revision or specifies a time.
     ///
     /// # Errors
-    /// Returns [`Error::Engine`] if the options contradict each other or do not suit the source.
+    /// Returns [`etcdr_setup::Error::Engine`] if the options contradict each other or do not suit
+    /// the source.
     pub fn plan(self, mut options: RestoreOptions) -> Result<PlannedRestore, Error> {
         let Self {
             source,
@@ -467,8 +470,8 @@ impl PlannedRestore {
     /// Returns the warnings and notes about the targets.
     ///
     /// # Errors
-    /// Returns [`Error::Engine`] for a target that [`PlannedRestore::carry_out`] would reject
-    /// before reading the source.
+    /// Returns [`etcdr_setup::Error::Engine`] for a target that [`PlannedRestore::carry_out`] would
+    /// reject before reading the source.
     pub fn preflight(&self) -> Result<Vec<Notice>, Error> {
         Ok(engine::preflight(&self.plan)?)
     }

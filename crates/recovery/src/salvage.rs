@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base_selection::ReplayBaseSelection;
+use etcdr_backup::lookup::Resolver;
 use etcdr_schemas::report::{
     FindingKind, InspectReport, RejectedBase, Salvage, SalvageAdvice, Severity, WalPosition,
 };
@@ -18,15 +19,14 @@ use member_dir::MemberDir;
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::lookup::Resolver;
 
 mod advice;
 pub(crate) mod backups;
 pub(crate) mod base_selection;
 mod forced;
 pub(crate) mod member_dir;
-pub(crate) mod notices;
-pub(crate) mod plan;
+pub mod notices;
+pub mod plan;
 
 /// The finding for a database that passes every check, but is not the result of its WAL.
 const DATABASE_CONTRADICTS_WAL: FindingKind =

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use etcdr_schemas::manifest::Image;
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
-use etcdr_schemas::{ClusterName, Sha256State, SnapshotId};
+use etcdr_schemas::{ClusterName, SnapshotId};
 use futures_util::Stream;
 use object_store::limit::LimitStore;
 use object_store::path::Path;

@@ -10,6 +10,7 @@
 use std::iter::once;
 use std::time::Duration;
 
+use crate::OperationError as _;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName, StoreOptions};
 use etcdr_schemas::ClusterName;
@@ -17,8 +18,8 @@ use etcdr_schemas::units::Span;
 use tokio::time::sleep;
 
 use crate::Error;
-use crate::setup::settings::Settings;
-use crate::setup::write_condition::{self, ProbeWriter};
+use crate::settings::Settings;
+use crate::write_condition::{self, ProbeWriter};
 
 /// The relationship between the storage locations of two repositories.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +100,7 @@ pub async fn open_target(
 
 /// Returns the names of the selected repository and of the secondary repositories that precede
 /// `name` in the configuration.
-pub(crate) fn preceding_repositories<'a>(
+pub fn preceding_repositories<'a>(
     settings: &'a Settings,
     name: &'a str,
 ) -> impl Iterator<Item = &'a str> {

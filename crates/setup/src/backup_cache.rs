@@ -24,30 +24,30 @@ mod bodies;
 mod reader;
 mod segments;
 
-pub(crate) use bodies::{ChangeReceiveTimes, NextChange, RawMvccRecord, digest_each_revision};
-pub(crate) use reader::BackupCacheLoader;
-pub(crate) use segments::{ALL_REVISIONS, SegmentQuery, merge as merge_listings};
+pub use bodies::{ChangeReceiveTimes, NextChange, RawMvccRecord, digest_each_revision};
+pub use reader::BackupCacheLoader;
+pub use segments::{ALL_REVISIONS, SegmentQuery, merge as merge_listings};
 
 /// The maximum total size of the small segments that are kept after their headers have been read.
 const MAX_PREFETCHED_BYTES: u64 = 4 << 20;
 
 /// The contents of an object, or the error that makes the object unusable.
-pub(crate) type CachedRead<T> = Result<T, Arc<RepositoryError>>;
+pub type CachedRead<T> = Result<T, Arc<RepositoryError>>;
 
 /// Returns `true` if the error means that an object exists but is corrupt.
-pub(crate) fn is_corruption(error: &RepositoryError) -> bool {
+pub fn is_corruption(error: &RepositoryError) -> bool {
     error.exit_code() == ExitCode::Damaged
 }
 
 /// Returns `true` if the error means that a manifest is corrupt or lacks a required signature. The
 /// caller then falls back to other snapshots.
-pub(crate) fn is_corrupt_or_unsigned(error: &RepositoryError) -> bool {
+pub fn is_corrupt_or_unsigned(error: &RepositoryError) -> bool {
     is_corruption(error) || error.exit_code() == ExitCode::Key
 }
 
 /// Returns `true` if an object cannot be read at present although the storage backend works, as in
 /// cold storage. Nothing is known about its contents.
-pub(crate) fn is_unavailable(error: &RepositoryError) -> bool {
+pub fn is_unavailable(error: &RepositoryError) -> bool {
     error.store_fault().is_some_and(|fault| {
         fault.is_denied()
             || fault.is_file_failure()
@@ -57,17 +57,17 @@ pub(crate) fn is_unavailable(error: &RepositoryError) -> bool {
 
 /// Returns `true` if one object is unavailable or is encrypted to another key, so that other
 /// objects may still be usable.
-pub(crate) fn is_unreadable_object(error: &RepositoryError) -> bool {
+pub fn is_unreadable_object(error: &RepositoryError) -> bool {
     is_unavailable(error) || matches!(error, RepositoryError::WrongIdentity { .. })
 }
 
 /// The objects that a decision needs and that are not cached yet. They are read concurrently.
 #[derive(Debug)]
-pub(crate) struct UncachedObjects(Vec<ObjectRequest>);
+pub struct UncachedObjects(Vec<ObjectRequest>);
 
 /// An item of a cluster's repository data that a decision can request.
 #[derive(Debug, Clone)]
-pub(crate) enum ObjectRequest {
+pub enum ObjectRequest {
     /// The listing of snapshots.
     SnapshotListing,
     /// The listing of timelines.
@@ -93,27 +93,47 @@ pub(crate) enum ObjectRequest {
     /// The MVCC records up to a revision, from the last block of a segment that has any.
     LastMvccRecords(ListedSegment, Revision),
     /// The digests of a snapshot's MVCC records with the given revision keys.
-    MvccRecordsInSnapshot { snapshot: SnapshotId, image: Box<Image>, row_keys: Vec<RowKey> },
+    MvccRecordsInSnapshot {
+        /// The snapshot to read.
+        snapshot: SnapshotId,
+        /// Its data, according to the manifest.
+        image: Box<Image>,
+        /// The keys of the records.
+        row_keys: Vec<RowKey>,
+    },
 }
 
 /// The result of reading an [`ObjectRequest`], together with its cache key.
-pub(crate) enum ObjectContent {
+pub enum ObjectContent {
+    /// The listing of the cluster's snapshots.
     SnapshotListing(Arc<Listing>),
+    /// The IDs of the cluster's timelines.
     TimelineListing(Vec<TimelineId>),
+    /// The record of deliberate deletions.
     DeletionLog(Ledger),
+    /// The snapshots whose losses an operator has accepted.
     AcceptedLosses(Vec<SnapshotId>),
+    /// The segments that match a query.
     SegmentListing(SegmentQuery, Vec<ListedSegment>),
+    /// The merged segment that starts at a revision of a timeline, if there is one.
     MergedSegment((TimelineId, Revision), Option<ListedSegment>),
     /// A listed merged segment that has expired since.
     DeletedSegment(ListedSegment),
+    /// The record of a timeline, and whether its signature is trusted.
     TimelineRecord(TimelineId, CachedRead<(TimelineRecord, bool)>),
+    /// The manifest of a snapshot.
     Manifest(SnapshotId, Box<CachedRead<LoadedManifest>>),
+    /// The snapshot that a name resolves to.
     SnapshotIdForName(String, CachedRead<SnapshotId>),
+    /// The header of the segment with this object key.
     SegmentHeader(String, Box<CachedRead<SegmentHeader>>),
     /// A header, and an entry that has the rest of its segment.
     PrefetchedSegment(ListedSegment, Box<SegmentHeader>),
+    /// The times at which the changes of the segment with this object key were received.
     ReceiveTimes(String, CachedRead<ChangeReceiveTimes>),
+    /// The last records of a segment, up to a revision.
     LastMvccRecords((String, Revision), CachedRead<Vec<RawMvccRecord>>),
+    /// The requested records of a snapshot.
     MvccRecordsInSnapshot((SnapshotId, Vec<RowKey>), CachedRead<Vec<RecordRange>>),
 }
 
@@ -138,21 +158,21 @@ impl From<ObjectRequest> for UncachedObjects {
 
 impl UncachedObjects {
     /// Returns the objects to read. Several decisions may lack the same one.
-    pub(crate) fn into_requests(mut self) -> Vec<ObjectRequest> {
+    pub fn into_requests(mut self) -> Vec<ObjectRequest> {
         let mut seen = BTreeSet::new();
         self.0.retain(|request| request.identity().is_none_or(|identity| seen.insert(identity)));
         self.0
     }
 
     /// Adds the objects that another decision lacks.
-    pub(crate) fn and(mut self, other: Option<Self>) -> Self {
+    pub fn and(mut self, other: Option<Self>) -> Self {
         self.0.extend(other.into_iter().flat_map(|other| other.0));
         self
     }
 
     /// Collects the values of all `results`. If any result lacks objects, returns the objects that
     /// all of them lack, so that they can be read in one batch.
-    pub(crate) fn collect_all<T>(
+    pub fn collect_all<T>(
         results: impl IntoIterator<Item = Result<T, Self>>,
     ) -> Result<Vec<T>, Self> {
         let mut values = Vec::new();
@@ -172,20 +192,20 @@ impl UncachedObjects {
 ///
 /// Each accessor returns [`UncachedObjects`] if its object is not cached yet.
 #[derive(Default)]
-pub(crate) struct ClusterBackupCache {
+pub struct ClusterBackupCache {
     /// The cluster name.
-    pub(crate) name: ClusterName,
+    pub name: ClusterName,
     /// The repository ID.
     pub(crate) repository_id: String,
     /// The current time, which is fixed for all decisions that use this cache.
-    pub(crate) now: DateTime<Utc>,
+    pub now: DateTime<Utc>,
     /// Whether at least one decryption key is available.
-    pub(crate) has_decryption_key: bool,
+    pub has_decryption_key: bool,
     /// The snapshots that turned out to be corrupt while a point in time was being rebuilt.
-    pub(crate) damaged_snapshots: BTreeSet<SnapshotId>,
+    pub damaged_snapshots: BTreeSet<SnapshotId>,
     /// The object keys of the segments that turned out to be corrupt while a point in time was
     /// being rebuilt.
-    pub(crate) damaged_segments: BTreeSet<String>,
+    pub damaged_segments: BTreeSet<String>,
     snapshots: Option<Arc<Listing>>,
     timeline_ids: Option<Vec<TimelineId>>,
     deletion_log: Option<Ledger>,
@@ -206,7 +226,7 @@ pub(crate) struct ClusterBackupCache {
 
 impl ClusterBackupCache {
     /// Creates an empty cache.
-    pub(crate) fn new(
+    pub fn new(
         name: ClusterName,
         repository_id: String,
         now: DateTime<Utc>,
@@ -216,7 +236,7 @@ impl ClusterBackupCache {
     }
 
     /// Clears the listings and other data that can change, and keeps the immutable objects.
-    pub(crate) fn forget_listings(&mut self) {
+    pub fn forget_listings(&mut self) {
         self.snapshots = None;
         self.timeline_ids = None;
         self.deletion_log = None;
@@ -228,7 +248,7 @@ impl ClusterBackupCache {
     }
 
     /// Inserts the result of a read into the cache.
-    pub(crate) fn add(&mut self, content: ObjectContent) {
+    pub fn add(&mut self, content: ObjectContent) {
         match content {
             ObjectContent::SnapshotListing(listing) => self.snapshots = Some(listing),
             ObjectContent::TimelineListing(ids) => self.timeline_ids = Some(ids),
@@ -279,29 +299,29 @@ impl ClusterBackupCache {
     }
 
     /// Returns the listing of the cluster's snapshots.
-    pub(crate) fn snapshots(&self) -> Result<&Arc<Listing>, UncachedObjects> {
+    pub fn snapshots(&self) -> Result<&Arc<Listing>, UncachedObjects> {
         self.snapshots.as_ref().ok_or_else(|| ObjectRequest::SnapshotListing.into())
     }
 
     /// Returns the IDs of the cluster's timelines, in ascending order.
-    pub(crate) fn timeline_ids(&self) -> Result<&[TimelineId], UncachedObjects> {
+    pub fn timeline_ids(&self) -> Result<&[TimelineId], UncachedObjects> {
         self.timeline_ids.as_deref().ok_or_else(|| ObjectRequest::TimelineListing.into())
     }
 
     /// Returns the deletion log. It is read after the listings, so that it accounts for everything
     /// that was pruned from them.
-    pub(crate) fn deletion_log(&self) -> Result<&Ledger, UncachedObjects> {
+    pub fn deletion_log(&self) -> Result<&Ledger, UncachedObjects> {
         self.deletion_log.as_ref().ok_or_else(|| ObjectRequest::DeletionLog.into())
     }
 
     /// Returns the last snapshot before each loss that an operator has accepted.
-    pub(crate) fn accepted_losses(&self) -> Result<&[SnapshotId], UncachedObjects> {
+    pub fn accepted_losses(&self) -> Result<&[SnapshotId], UncachedObjects> {
         self.accepted_losses.as_deref().ok_or_else(|| ObjectRequest::AcceptedLosses.into())
     }
 
     /// Returns the record of a timeline, and whether the record is trusted on its own. If a public
     /// key is configured, only a signed record is.
-    pub(crate) fn timeline_record(
+    pub fn timeline_record(
         &self,
         id: TimelineId,
     ) -> Result<&CachedRead<(TimelineRecord, bool)>, UncachedObjects> {
@@ -309,16 +329,14 @@ impl ClusterBackupCache {
     }
 
     /// Returns the timelines whose record was requested and is unavailable, with the reasons.
-    pub(crate) fn unavailable_records(
-        &self,
-    ) -> impl Iterator<Item = (TimelineId, &Arc<RepositoryError>)> {
+    pub fn unavailable_records(&self) -> impl Iterator<Item = (TimelineId, &Arc<RepositoryError>)> {
         let failed =
             self.timeline_records.iter().filter_map(|(id, it)| Some((*id, it.as_ref().err()?)));
         failed.filter(|(_, error)| is_unavailable(error))
     }
 
     /// Returns the manifest of a snapshot.
-    pub(crate) fn manifest(
+    pub fn manifest(
         &self,
         id: &SnapshotId,
     ) -> Result<&CachedRead<LoadedManifest>, UncachedObjects> {
@@ -326,12 +344,12 @@ impl ClusterBackupCache {
     }
 
     /// Returns the state of a snapshot, unless it was imported or its manifest is unusable.
-    pub(crate) fn state(&self, id: &SnapshotId) -> Result<Option<&State>, UncachedObjects> {
+    pub fn state(&self, id: &SnapshotId) -> Result<Option<&State>, UncachedObjects> {
         self.manifest(id).map(|_| self.states.get(id))
     }
 
     /// Returns the ID of the snapshot that `name` resolves to.
-    pub(crate) fn resolve_snapshot_name(
+    pub fn resolve_snapshot_name(
         &self,
         name: &SnapshotName,
     ) -> Result<&CachedRead<SnapshotId>, UncachedObjects> {
@@ -341,7 +359,7 @@ impl ClusterBackupCache {
     }
 
     /// Returns the header of a segment.
-    pub(crate) fn segment_header(
+    pub fn segment_header(
         &self,
         segment: &ListedSegment,
     ) -> Result<&CachedRead<SegmentHeader>, UncachedObjects> {
@@ -351,20 +369,17 @@ impl ClusterBackupCache {
     }
 
     /// Returns the reason why a segment's header was unavailable when it was requested.
-    pub(crate) fn unavailable_segment(
-        &self,
-        segment: &ListedSegment,
-    ) -> Option<&Arc<RepositoryError>> {
+    pub fn unavailable_segment(&self, segment: &ListedSegment) -> Option<&Arc<RepositoryError>> {
         self.segment_headers.get(segment.key())?.as_ref().err().filter(|it| is_unavailable(it))
     }
 
     /// Returns an entry for `segment` that has its contents, if they came with its header.
-    pub(crate) fn prefetched<'a>(&'a self, segment: &'a ListedSegment) -> &'a ListedSegment {
+    pub fn prefetched<'a>(&'a self, segment: &'a ListedSegment) -> &'a ListedSegment {
         self.prefetched_segments.get(segment.key()).unwrap_or(segment)
     }
 
     /// Returns the times at which a segment's changes were received.
-    pub(crate) fn receive_times(
+    pub fn receive_times(
         &self,
         segment: &ListedSegment,
     ) -> Result<&CachedRead<ChangeReceiveTimes>, UncachedObjects> {
@@ -375,7 +390,7 @@ impl ClusterBackupCache {
 
     /// Returns the MVCC records up to revision `up_to`, from the last block of `segment` that has
     /// any.
-    pub(crate) fn last_mvcc_records(
+    pub fn last_mvcc_records(
         &self,
         segment: &ListedSegment,
         up_to: Revision,
@@ -387,7 +402,7 @@ impl ClusterBackupCache {
     }
 
     /// Returns a digest per revision of those `row_keys` that a snapshot contains.
-    pub(crate) fn snapshot_record_digests(
+    pub fn snapshot_record_digests(
         &self,
         loaded: &LoadedManifest,
         row_keys: Vec<RowKey>,

@@ -5,7 +5,7 @@ use etcdr_repository::Recipients;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::{Diagnose, ExitCode, Message, Notice, NoticeKind, Subcommand, message};
 
-use crate::setup::settings::Settings;
+use crate::settings::Settings;
 
 /// A mismatch or other problem with a pair of configured keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -52,7 +52,7 @@ pub async fn faults(settings: &Settings, recipients: Option<&Recipients>) -> Vec
 /// customizes etcd, schedules, the agent, snapshots or the change archive. A configuration that
 /// only restores needs no signing key.
 #[must_use]
-pub(crate) fn is_used_for_saving(config: &Config) -> bool {
+pub fn is_used_for_saving(config: &Config) -> bool {
     let default = Config::default();
     config.etcd != default.etcd
         || config.schedules != default.schedules

@@ -22,18 +22,18 @@ use etcdr_schemas::secrets::{IdentitySource, Secret, StoreVariables};
 use etcdr_schemas::{Sha256Digest, key_text};
 
 use crate::Error;
-use crate::setup::checksum_secrets;
-use crate::setup::state::{self, STATE_DIR, StateFolder, StateLookup, UsedRecipients};
+use crate::checksum_secrets;
+use crate::state::{self, STATE_DIR, StateFolder, StateLookup, UsedRecipients};
 use crate::support::download_cache::{DATABASES_PER_RESTORE, new_cache};
 
 mod credentials;
 mod file_notes;
 mod lost_info;
-pub(crate) mod secondaries;
+pub mod secondaries;
 
-pub(crate) use file_notes::ignored_key_notes;
+pub use file_notes::ignored_key_notes;
 pub use secondaries::Unreachable;
-pub(crate) use secondaries::query_secondaries_in_background;
+pub use secondaries::query_secondaries_in_background;
 
 /// The maximum size of a file that contains a password, credentials or a URL.
 const MAX_SECRET_FILE_BYTES: u64 = 64 << 10;
@@ -238,7 +238,7 @@ impl Settings {
     ///
     /// A secondary repository with its own credentials file does not inherit the environment, whose
     /// endpoint and session token belong to another storage backend.
-    pub(crate) fn storage_variables(&self) -> Result<StoreVariables, Error> {
+    pub fn storage_variables(&self) -> Result<StoreVariables, Error> {
         let repository = &self.config.repository;
         let ignores_environment = repository.is_copy() && repository.credentials_file.is_some();
         let mut variables = self.variables.clone();
@@ -274,7 +274,7 @@ impl Settings {
 
     /// Returns the keys with which this host decrypts checksums. A signing key that cannot be read
     /// is reported by the commands that sign.
-    pub(crate) fn checksum_keys(&self) -> ChecksumKeys {
+    pub fn checksum_keys(&self) -> ChecksumKeys {
         let remembered: Vec<_> =
             self.host_state().iter().flat_map(checksum_secrets::read).collect();
         ChecksumKeys::new(self.signing_key().ok().flatten().as_ref(), &remembered)
@@ -282,7 +282,7 @@ impl Settings {
     }
 
     /// Records a secret with which this host encrypts checksums.
-    pub(crate) fn remember_secret(&self, repository: &Repository, secret: ChecksumSecret) {
+    pub fn remember_secret(&self, repository: &Repository, secret: ChecksumSecret) {
         if let Ok(Some(folder)) = self.state() {
             let repository_id = repository.id().to_owned();
             checksum_secrets::remember(&folder, RememberedSecret { repository_id, secret });
@@ -328,7 +328,7 @@ impl Settings {
 
     /// Returns the location of the repository. Unlike [`Self::location`], this also accepts a
     /// location with external snapshots.
-    pub(crate) fn storage_location(&self) -> Result<Location, Error> {
+    pub fn storage_location(&self) -> Result<Location, Error> {
         parse_storage_location(&self.config.repository.url)
     }
 
@@ -541,7 +541,7 @@ impl Settings {
     ///
     /// # Errors
     /// Fails if the file cannot be read or does not contain a signing key.
-    pub(crate) fn drill_signing_key(&self) -> Result<Option<SigningKey>, Error> {
+    pub fn drill_signing_key(&self) -> Result<Option<SigningKey>, Error> {
         match &self.config.drills.signing_key {
             Some(file) => Ok(Some(SigningKey::read(Path::new(file))?)),
             None => self.signing_key(),

@@ -30,7 +30,7 @@ pub(crate) use lookup::StateLookup;
 const MAX_STATE_FILE_BYTES: u64 = 1 << 20;
 
 /// The `agent.state_dir` that the installer and the chart configure.
-pub(crate) const STATE_DIR: &str = "/var/lib/etcdr";
+pub const STATE_DIR: &str = "/var/lib/etcdr";
 
 /// The maximum number of etcd clusters, and of timelines, in the local state. The oldest entries
 /// are dropped first.
@@ -213,7 +213,7 @@ impl StateFolder {
     }
 
     /// Returns the path of a file or subdirectory in this directory.
-    pub(crate) fn path_of(&self, name: &str) -> PathBuf {
+    pub fn path_of(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
@@ -246,7 +246,7 @@ impl StateFolder {
     }
 
     /// Returns the file that records where the archived and spooled changes of a cluster end.
-    pub(crate) fn checkpoint_file(&self, cluster: &ClusterName) -> PathBuf {
+    pub fn checkpoint_file(&self, cluster: &ClusterName) -> PathBuf {
         self.0.join(format!("checkpoint-{cluster}.json"))
     }
 
@@ -281,7 +281,7 @@ impl StateFolder {
     }
 
     /// Returns `true` if this host has recorded any snapshot or change of the repository.
-    pub(crate) fn has_seen_backups(&self) -> bool {
+    pub fn has_seen_backups(&self) -> bool {
         self.seen_snapshots_file().exists() || self.seen_changes_file().exists()
     }
 
@@ -325,16 +325,13 @@ impl StateFolder {
 }
 
 /// Reads and parses a small JSON file. Returns `None` if the file does not exist.
-pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+pub fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     read_json_with_limit(path, MAX_STATE_FILE_BYTES)
 }
 
 /// Reads and parses a JSON file of at most `limit` bytes. Returns `None` if the file does not
 /// exist.
-pub(crate) fn read_json_with_limit<T: DeserializeOwned>(
-    path: &Path,
-    limit: u64,
-) -> io::Result<Option<T>> {
+pub fn read_json_with_limit<T: DeserializeOwned>(path: &Path, limit: u64) -> io::Result<Option<T>> {
     let read = move |path: &Path| {
         let mut bytes = Vec::new();
         File::open(path)?.take(limit).read_to_end(&mut bytes)?;
@@ -348,14 +345,14 @@ pub(crate) fn read_json_with_limit<T: DeserializeOwned>(
 }
 
 /// Atomically writes `value` to a JSON file, replacing any existing file.
-pub(crate) fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
+pub fn write_json<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let mut json = serde_json::to_vec_pretty(value)?;
     json.push(b'\n');
     write_file(path, json)
 }
 
 /// Atomically replaces a file in the state directory, which may belong to a service user.
-pub(crate) fn write_file(path: &Path, bytes: impl AsRef<[u8]> + Send + 'static) -> io::Result<()> {
+pub fn write_file(path: &Path, bytes: impl AsRef<[u8]> + Send + 'static) -> io::Result<()> {
     access_file(Access::Write, path, move |path| {
         let write = || outfile::replace(path, bytes.as_ref());
         etcdr_repository::write_as_directory_owner(path, write).map_err(io::Error::other)
@@ -364,7 +361,7 @@ pub(crate) fn write_file(path: &Path, bytes: impl AsRef<[u8]> + Send + 'static) 
 
 /// Runs `operation` on a file in the state directory. The files of one directory hang together, so
 /// the agent waits for it only once.
-pub(crate) fn access_file<T: Send + 'static>(
+pub fn access_file<T: Send + 'static>(
     kind: Access,
     path: &Path,
     operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,

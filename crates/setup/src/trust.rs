@@ -16,8 +16,8 @@ use recipients::{Anchor, Change, Decision, ListedRecipients, PinState};
 use removed::SeenRecipients;
 
 use crate::Error;
-use crate::setup::settings::Settings;
-use crate::setup::state::{Pin, StateFolder};
+use crate::settings::Settings;
+use crate::state::{Pin, StateFolder};
 
 mod downgrade;
 mod endorsement;
@@ -113,7 +113,7 @@ pub fn known_recipients(settings: &Settings) -> Result<Option<Recipients>, Error
 ///
 /// # Errors
 /// Returns the same errors as [`recipients()`].
-pub(crate) async fn preview_recipients(
+pub async fn preview_recipients(
     settings: &Settings,
     repository: &Repository,
     now: DateTime<Utc>,

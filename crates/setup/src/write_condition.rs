@@ -11,7 +11,7 @@ use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, message};
 use super::settings::Settings;
 
 /// The advice for a storage backend without conditional writes, whenever it lost them.
-pub(crate) const UNCONDITIONAL_ADVICE: &str = "Several agents can share this repository if the \
+pub const UNCONDITIONAL_ADVICE: &str = "Several agents can share this repository if the \
     storage backend lists each object as soon as it is written. A snapshot may be taken twice, \
     and scheduled defragmentation and `node recover` are disabled.";
 

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, HashSet};
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_backup::lookup::keyspace::{KeysPosition, Keyspace};
 use etcdr_restore_engine::kubernetes::{
     ENCRYPTED_PREFIX, KeptVersion, KeyFilter, KeyState, ObjectKey, PLAIN_KEYS,
 };
@@ -15,11 +16,10 @@ use etcdr_schemas::report::{
     ChangeKind, KindChanges, ObjectDifference, OmittedDifferences, RevertState,
 };
 use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::lookup::keyspace::{KeysPosition, Keyspace};
-use crate::support::at_rest::EncryptionConfig;
 
 mod content;
 mod credentials;

@@ -5,21 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use etcdr_backup::get::ChosenKeyspace;
+use etcdr_backup::lookup::keyspace::Keyspace;
 use etcdr_restore_engine::kubernetes::{
     ENCRYPTED_PREFIX, KeptVersion, KeyState, ObjectName, Role, Selector,
 };
 use etcdr_restore_engine::plan::Selection;
 use etcdr_revert::{History, ObjectId, Request, Revert, Version, Writers, has_same_view, outline};
+use etcdr_setup::settings::Settings;
 use tokio::task::spawn_blocking;
 
 use crate::Error;
 use crate::diff::{
     ArchivedWrites, DiffRules, KeptValues, KeyComparison, MAX_REREAD_BYTES, UndecryptedValues,
 };
-use crate::get::ChosenKeyspace;
-use crate::lookup::keyspace::Keyspace;
-use crate::setup::settings::Settings;
-use crate::support::object_keys::object_id;
+use crate::object_keys::object_id;
 
 mod commands;
 pub mod recent;

@@ -16,8 +16,7 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use etcdr_schemas::report::UnreadRevisions;
-
-use crate::support::memory::available_memory_bytes;
+use etcdr_setup::support::memory::available_memory_bytes;
 
 mod adjustments;
 mod backups;

@@ -23,11 +23,19 @@ use checkpoints::AuditCheckpointWriter;
 pub use checkpoints::Destination;
 pub use choose::{Budget, Selection};
 use chrono::{DateTime, Duration, Utc};
+use etcdr_backup::archive::Finder;
+use etcdr_backup::lookup::replicas::SecondarySnapshots;
+use etcdr_backup::reports::audits::{self, EarlierAudits, EarlierAuditsQuery};
+use etcdr_backup::reports::{self, ReportReadError};
 use etcdr_repository::{AuditReportName, Error as RepositoryError, Identities, Repository, layout};
 use etcdr_schemas::report::{
     AuditReport, AuditSettings, AuditState, AuditVerdict, Finding, FindingKind, Level,
 };
 use etcdr_schemas::{ClusterName, Progress, SnapshotId};
+use etcdr_setup::Clock;
+use etcdr_setup::support::fan_out::fan_out;
+use etcdr_setup::trust::TrustedRecipients;
+use etcdr_setup::trust::memory::Memory;
 pub use files::run_on_files;
 use futures_util::Stream;
 use segments::SegmentVerifier;
@@ -37,14 +45,7 @@ use tokio::sync::watch;
 use turns::{Turn, Turns};
 use verifier::AuditVerifier;
 
-use crate::archive::Finder;
-use crate::lookup::replicas::SecondarySnapshots;
-use crate::reports::audits::{self, EarlierAudits, EarlierAuditsQuery};
-use crate::reports::{self, ReportReadError};
-use crate::setup::trust::TrustedRecipients;
-use crate::setup::trust::memory::Memory;
-use crate::support::fan_out::fan_out;
-use crate::{Clock, Error};
+use crate::Error;
 
 mod baseline;
 mod checkpoints;
@@ -97,7 +98,7 @@ pub struct AuditRequest {
     pub secondaries: Vec<SecondarySnapshots>,
     /// The decryption keys, which are needed at level `content` and deeper.
     pub identities: Identities,
-    /// The directory for temporary data. See [`crate::verify::VerifyOptions::scratch_dir`].
+    /// The directory for temporary data. See [`etcdr_backup::verify::VerifyOptions::scratch_dir`].
     pub scratch_dir: Option<PathBuf>,
     /// The location to which reports are written.
     pub destination: Destination,

@@ -15,6 +15,8 @@ mod survey;
 
 pub use changes::{CopiedUntil, CopyChanges};
 use chrono::{DateTime, Utc};
+pub use etcdr_backup::archive::Wanted;
+use etcdr_backup::archive::copy_hold_if_stronger;
 use etcdr_repository::TransferThrottle;
 use etcdr_repository::holds::holders::is_archive_hold;
 use etcdr_repository::ledger::GapEntries;
@@ -27,11 +29,11 @@ use etcdr_schemas::{
     ClusterName, Diagnose as _, ExitCode, HasNotices as _, Hold, Notice, NoticeKind, Progress,
     SnapshotId, Subcommand, message,
 };
+use etcdr_setup::Clock;
 pub use files::CopyFiles;
-pub use survey::{Survey, Wanted};
+pub use survey::Survey;
 
-use crate::archive::copy_hold_if_stronger;
-use crate::{Clock, Error};
+use crate::Error;
 
 /// The parameters of a copy between two repositories.
 pub struct CopyRequest<'a> {

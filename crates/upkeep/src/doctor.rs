@@ -8,22 +8,20 @@ mod upkeep;
 use std::path::Path;
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::save::host_files;
+use etcdr_platform::collection;
+use etcdr_platform::detect::server_token_file;
+use etcdr_platform::systemd::units::unit_using_port;
 use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Checked, ConfigCheck, UpkeepTask};
 use etcdr_schemas::secrets::hide;
 use etcdr_schemas::{Diagnose, Message, Notice, Subcommand, message};
-
-use crate::Clock;
-use crate::platform::collection;
-use crate::platform::detect::server_token_file;
-use crate::platform::systemd::units::unit_using_port;
-use crate::save::host_files;
-use crate::setup::settings::Settings;
-use crate::setup::trust::recipients::Anchor;
-use crate::setup::trust::{self, RecipientChoice};
-use crate::setup::{key_pairs, write_condition};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::recipients::Anchor;
+use etcdr_setup::trust::{self, RecipientChoice};
+use etcdr_setup::{Clock, key_pairs, write_condition};
 
 /// Runs all configuration checks and returns their results.
 ///
@@ -35,7 +33,7 @@ pub async fn examine(settings: &Settings, instance: &str, clock: &Clock) -> Vec<
 }
 
 /// Like [`examine`], for a host that runs only `task`, or that takes backups if `task` is `None`.
-pub(super) async fn examine_for(
+pub async fn examine_for(
     task: Option<UpkeepTask>,
     settings: &Settings,
     instance: &str,

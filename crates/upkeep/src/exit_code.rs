@@ -1,5 +1,6 @@
 //! Decides whether the result of an operation is a success, a warning or a failure.
 
+use etcdr_backup::verify;
 use etcdr_schemas::report::{
     AuditReport, AuditVerdict, ClustersReport, CopyOutcome, CopyReport, DrillVerdict, Finding,
     KeyRotateReport, PeriodResult, PruneReport, RotateOutcome, Severity, StreamVerifyReport,
@@ -8,7 +9,7 @@ use etcdr_schemas::report::{
 use etcdr_schemas::{ExitCode, Notice, NoticeKind};
 
 use crate::audit::kinds;
-use crate::{prune, verify};
+use crate::prune;
 
 /// Returns the exit code of an operation that succeeded with these notices.
 ///

@@ -1,14 +1,13 @@
 //! Builds a user's hold on a recovery point, and selects the hold to release.
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive::{self, FoundPoint, HoldEntry};
+use etcdr_backup::save::SaveOutcome;
 use etcdr_repository::{Error, HoldState, Repository};
 use etcdr_schemas::hold::StreamHold;
 use etcdr_schemas::{ClusterName, Hold, NoticeKind, SnapshotId, Subcommand, message};
-
-use crate::archive::{self, FoundPoint, HoldEntry};
-use crate::save::SaveOutcome;
-use crate::setup::settings::Settings;
-use crate::setup::trust::memory::Memory;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::memory::Memory;
 
 /// The recovery point to hold or release.
 #[derive(Debug, Clone, Copy)]

@@ -1,12 +1,12 @@
 //! Ends the alarm of a loss for every host, because the cluster was rebuilt on purpose.
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive::read_losses_before;
 use etcdr_repository::{Loss, Repository, SnapshotName};
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Message, SnapshotId, Subcommand, message};
+use etcdr_setup::settings::Settings;
 
 use crate::Error;
-use crate::archive::read_losses_before;
-use crate::setup::settings::Settings;
 
 /// The reason why a loss was not accepted.
 #[derive(Debug, thiserror::Error)]

@@ -10,17 +10,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use etcdr_backup::save::quorum::{ReadOutcome, VoterResponses, evaluate_quorum};
+use etcdr_backup::save::{self, ETCD_QUERY_TIMEOUT, ReachError};
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics, Status};
 use etcdr_schemas::config::{CompactConfig, DefragmentConfig};
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::{ClusterId, MemberId, Quorum, Revision};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::support::response_timeout::response_timeout;
 use futures_util::future::join_all;
 use tokio::time::Instant;
-
-use crate::save::quorum::{ReadOutcome, VoterResponses, evaluate_quorum};
-use crate::save::{self, ETCD_QUERY_TIMEOUT, ReachError};
-use crate::support::response_timeout::response_timeout;
 
 pub mod plan;
 pub mod reclaim;
@@ -285,12 +285,12 @@ pub enum ProbeError {
     Unreachable(String),
 }
 
-impl From<&crate::Error> for ProbeError {
-    fn from(error: &crate::Error) -> Self {
+impl From<&SetupError> for ProbeError {
+    fn from(error: &SetupError) -> Self {
         let is_access_problem = match error {
-            crate::Error::Node(error) => error.is_access_problem(),
+            SetupError::Node(error) => error.is_access_problem(),
             // The password file cannot be read.
-            error => matches!(error, crate::Error::Local { .. }),
+            error => matches!(error, SetupError::Local { .. }),
         };
         if is_access_problem {
             Self::NoAccess(error.to_string())

@@ -18,19 +18,21 @@ mod old_versions;
 mod record;
 mod rules;
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use changes::delete_expired_changes;
 use chrono::{DateTime, Duration, Utc};
-pub(crate) use earlier::find_kept_on_purpose;
+pub use earlier::find_kept_on_purpose;
 pub use etcd_cluster::{delete_etcd_cluster, snapshots_of_etcd_cluster};
-use etcdr_repository::lineages::ArchivedTimeline;
-use etcdr_repository::retention::{self, Policy, RetentionVerdict};
+use etcdr_backup::archive::{
+    KnownSnapshots, decide_snapshot_retention, prune as prune_changes, required_snapshots,
+};
+use etcdr_backup::reports::audits;
+use etcdr_repository::retention::{Policy, RetentionVerdict};
 use etcdr_repository::sweep::SweepOptions;
 use etcdr_repository::{
-    Candidate, Error as RepositoryError, HoldState, Inventory, Lineages, ListingScope,
-    RecordedDeletions, Repository, StoreFault, SweepSummary, Work, newest,
+    Candidate, Error as RepositoryError, HoldState, Inventory, ListingScope, RecordedDeletions,
+    Repository, StoreFault, SweepSummary, Work, newest,
 };
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::plural::counted;
@@ -42,15 +44,13 @@ use etcdr_schemas::units::Span;
 use etcdr_schemas::{
     ClusterName, HasNotices as _, Notice, NoticeKind, SnapshotId, Subcommand, message,
 };
+use etcdr_setup::trust::memory::Memory;
 use hosts::HostHistory;
 pub use manual::{archive_retention, delete_and_forget};
 pub(crate) use record::needs_attention;
 pub use record::record_policy;
 
 use crate::Error;
-use crate::archive::{KnownSnapshots, prune as prune_changes, required_snapshots};
-use crate::reports::audits;
-use crate::setup::trust::memory::Memory;
 
 /// The reason that the deletion log stores for a deletion by name.
 const DELETED_BY_NAME_REASON: &str = "it was asked for by name";
@@ -90,15 +90,15 @@ pub struct Rules<'a> {
 }
 
 /// Evaluates the retention rules and, in [`Mode::Execute`], deletes everything that they do not
-/// keep and records the result for [`crate::reports::upkeep`].
+/// keep and records the result for [`etcdr_backup::reports::upkeep`].
 ///
 /// `memory` is this host's local state. If a hold has disappeared without being released on this
 /// host, the hold still protects its snapshot for this run.
 ///
 /// # Errors
-/// Returns [`Error::NoRule`] if the policy has no rules, and [`Error::Repository`] if the signing
-/// key is missing or the storage backend fails. After a failure, only data selected for deletion
-/// has been removed, and the next run continues the work.
+/// Returns [`Error::NoRule`] if the policy has no rules, and [`etcdr_setup::Error::Repository`] if
+/// the signing key is missing or the storage backend fails. After a failure, only data selected for
+/// deletion has been removed, and the next run continues the work.
 pub async fn run(
     repository: &Repository,
     cluster: &ClusterName,
@@ -232,25 +232,6 @@ fn deletion_denied_warning(count: u64) -> Notice {
     ))
 }
 
-/// Decides whether to keep or delete each snapshot, newest first. A snapshot that a re-encrypted
-/// copy has replaced is not subject to the retention rules.
-pub(crate) fn decide_snapshot_retention(
-    policy: &Policy,
-    inventory: &Inventory,
-    mut candidates: Vec<Candidate>,
-    timelines: &[ArchivedTimeline],
-    holds: &BTreeMap<SnapshotId, HoldState>,
-) -> Vec<RetentionVerdict> {
-    let replaced = inventory.take_replaced(&mut candidates);
-    let lineages = Lineages::with_timelines(&candidates, &inventory.states, timelines);
-    let policy =
-        policy.with_lineages(&lineages).with_copies(&inventory.copies_of_saves(&candidates));
-    let mut verdicts = retention::decide(&policy, &candidates, holds);
-    verdicts.extend(replaced.iter().map(|(old, new)| retention::replaced(old, new, holds)));
-    verdicts.sort_unstable_by_key(|verdict| Reverse(verdict.candidate.id));
-    verdicts
-}
-
 /// Deletes the given snapshots. Their data remains until a prune collects it after the grace
 /// period.
 ///
@@ -259,7 +240,7 @@ pub(crate) fn decide_snapshot_retention(
 ///
 /// # Errors
 /// Returns [`Error::Held`], [`Error::NewestSnapshot`] or [`Error::UnusableManifest`] in those
-/// cases, and [`Error::Repository`] if the storage backend fails.
+/// cases, and [`etcdr_setup::Error::Repository`] if the storage backend fails.
 pub async fn delete(
     repository: &Repository,
     cluster: &ClusterName,

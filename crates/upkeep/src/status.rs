@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_backup::lookup::data_loss::{Backups, potential_data_loss};
+use etcdr_backup::reports::upkeep;
 use etcdr_repository::SnapshotTime;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{
@@ -16,13 +18,10 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, HasNotices as _};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::state;
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
-
-use crate::lookup::data_loss::{Backups, potential_data_loss};
-use crate::reports::upkeep;
-use crate::setup::settings::Settings;
-use crate::setup::state;
 
 mod check_results;
 pub mod extent;

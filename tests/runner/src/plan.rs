@@ -32,7 +32,7 @@ const KUBE_FILES: &[&str] = &[
     "scripts/copy-libraries",
     "scripts/kube-packages",
     "tests/etcd/3.6",
-    "crates/platform/src*",
+    "crates/platform",
     "crates/host/src/recover/host*",
 ];
 const SYSTEMD_FILES: &[&str] = &[
@@ -42,7 +42,7 @@ const SYSTEMD_FILES: &[&str] = &[
     "scripts/copy-libraries",
     "scripts/dist-deb",
     "scripts/dist-root",
-    "crates/platform/src*",
+    "crates/platform",
     "crates/host/src/recover/host*",
 ];
 

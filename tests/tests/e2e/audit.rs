@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcdr_operations::audit::kinds;
 use etcdr_tests::backup::{BackupFixture, assert_matches_schema, files_under};
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
@@ -17,6 +16,7 @@ use etcdr_tests::s3::{RequestFilter, S3Server};
 use etcdr_tests::trees::{copy_tree, remove_tree};
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
+use etcdr_upkeep::audit::kinds;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 

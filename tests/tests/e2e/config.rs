@@ -95,7 +95,7 @@ fn table_lists_every_schema_key_once_and_names_existing_tests() {
 
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut sources = String::new();
-    for crate_dir in ["schemas", "node", "repository", "operations", "agent", "tests"] {
+    for crate_dir in ["schemas", "crates", "agent", "tests"] {
         for file in files_under(&root.join(crate_dir)).iter().filter(|file| file.ends_with(".rs")) {
             sources.push_str(&std::fs::read_to_string(root.join(crate_dir).join(file)).unwrap());
         }

@@ -3,14 +3,14 @@
 use std::sync::Mutex;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError};
-use etcdr_operations::Error;
-use etcdr_operations::maintenance::reclaim::{Failure, Outcome, Request, reclaim};
-use etcdr_operations::support::stop::StopFlag;
 use etcdr_schemas::{Diagnose as _, Revision};
+use etcdr_setup::support::stop::StopFlag;
 use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{EtcdVersion, newest};
 use etcdr_tests::wording::wording_with;
+use etcdr_upkeep::Error;
+use etcdr_upkeep::maintenance::reclaim::{Failure, Outcome, Request, reclaim};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 

@@ -16,45 +16,23 @@ mod phrases;
 mod scripts;
 mod tokens;
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 /// The crate that has dependencies only to enable their features.
 const FEATURES_CRATE: &str = "etcdr-test-features";
 
-/// Each workspace crate, with the other workspace crates that it may depend on.
-const EDGES: [(&str, &[&str]); 12] = [
-    (FEATURES_CRATE, &[]),
-    ("etcdr-test-runner", &[]),
-    ("etcdr-file-watch", &[]),
-    ("etcdr-schemas", &["etcdr-file-watch"]),
-    ("etcdr-restore-engine", &["etcdr-schemas"]),
-    ("etcdr-repository", &["etcdr-schemas"]),
-    ("etcdr-node", &["etcdr-schemas"]),
-    ("etcdr-revert", &["etcdr-schemas"]),
-    (
-        "etcdr-operations",
-        &[
-            "etcdr-schemas",
-            "etcdr-restore-engine",
-            "etcdr-repository",
-            "etcdr-node",
-            "etcdr-revert",
-        ],
-    ),
-    ("etcdr-agent", &["etcdr-schemas", "etcdr-repository", "etcdr-node", "etcdr-operations"]),
-    (
-        "etcdr",
-        &[
-            "etcdr-schemas",
-            "etcdr-restore-engine",
-            "etcdr-repository",
-            "etcdr-node",
-            "etcdr-revert",
-            "etcdr-operations",
-            "etcdr-agent",
-        ],
-    ),
+/// The layers of the product, lowest first. A crate depends only on those of lower layers, so the
+/// crates of one layer build side by side. The compiler enforces the rest.
+const LAYERS: [&[&str]; 9] = [
+    &["etcdr-file-watch"],
+    &["etcdr-schemas"],
+    &["etcdr-restore-engine", "etcdr-repository", "etcdr-node", "etcdr-revert"],
+    &["etcdr-setup"],
+    &["etcdr-platform"],
+    &["etcdr-backup"],
+    &["etcdr-undo", "etcdr-upkeep", "etcdr-recovery"],
+    &["etcdr-host", "etcdr-agent"],
+    &["etcdr"],
 ];
 
 /// External crates, each with the only workspace crates that may depend on it. This keeps each
@@ -155,19 +133,18 @@ fn crates() -> Vec<WorkspaceCrate> {
     crates.collect()
 }
 
-/// Reports dependencies between workspace crates that [`EDGES`] does not allow.
+/// Reports dependencies between the product's crates that [`LAYERS`] does not allow.
 fn edge_findings(crates: &[WorkspaceCrate]) -> Vec<String> {
-    let workspace_names: Vec<&str> = crates.iter().map(|member| member.name.as_str()).collect();
-    let edges: BTreeMap<_, _> = EDGES.into_iter().collect();
+    let layer_of = |name: &str| LAYERS.iter().position(|layer| layer.contains(&name));
 
     let mut findings = Vec::new();
-    for member in crates.iter().filter(|member| member.name != "etcdr-tests") {
-        let Some(allowed) = edges.get(member.name.as_str()) else {
-            findings.push(format!("{} has no row in EDGES", member.name));
+    for member in crates.iter().filter(|member| !member.name.starts_with("etcdr-test")) {
+        let Some(layer) = layer_of(&member.name) else {
+            findings.push(format!("{} is in no layer", member.name));
             continue;
         };
-        for name in member.dependencies.iter().map(String::as_str) {
-            if workspace_names.contains(&name) && !allowed.contains(&name) {
+        for name in member.dependencies.iter().filter(|name| name.starts_with("etcdr")) {
+            if layer_of(name).is_none_or(|other| other >= layer) {
                 findings.push(format!("{} must not import {name}", member.name));
             }
         }
@@ -197,6 +174,7 @@ fn restricted_dependency_findings(crates: &[WorkspaceCrate]) -> Vec<String> {
 
 /// Returns the path and the text of every project file under `dir` whose name ends with `suffix`.
 fn read_files(dir: &str, suffix: &str) -> Vec<(String, String)> {
+    assert!(workspace_root().join(dir).is_dir(), "{dir} does not exist");
     let mut matches = Vec::new();
     let mut pending_dirs = vec![workspace_root().join(dir)];
     while let Some(dir) = pending_dirs.pop() {
@@ -219,25 +197,27 @@ fn read_files(dir: &str, suffix: &str) -> Vec<(String, String)> {
     matches
 }
 
-const LIBRARY_SOURCE_DIRS: [&str; 9] = [
-    "crates/file-watch/src",
-    "schemas/src",
-    "restore-engine/src",
-    "crates/repository/src",
-    "crates/node/src",
-    "crates/revert/src",
-    "operations/src",
-    "agent/src",
-];
+/// Returns the source directories of the product's crates, except that of `cli`.
+fn library_source_dirs() -> Vec<String> {
+    let mut dirs = ["schemas/src", "restore-engine/src", "agent/src"].map(String::from).to_vec();
+    for entry in workspace_root().join("crates").read_dir().expect("the crates").flatten() {
+        dirs.push(format!("crates/{}/src", entry.file_name().display()));
+    }
+    dirs
+}
 
 fn library_sources() -> Vec<(String, String)> {
-    LIBRARY_SOURCE_DIRS.iter().flat_map(|dir| read_files(dir, ".rs")).collect()
+    library_source_dirs().iter().flat_map(|dir| read_files(dir, ".rs")).collect()
+}
+
+/// Returns the sources of the libraries and the CLI.
+fn product_sources() -> Vec<(String, String)> {
+    [library_sources(), read_files("cli/src", ".rs")].concat()
 }
 
 /// Returns the handwritten sources of the libraries, the CLI and the test harness.
 fn all_sources() -> Vec<(String, String)> {
-    let mut sources = library_sources();
-    sources.extend(read_files("cli/src", ".rs"));
+    let mut sources = product_sources();
     sources.extend(read_files("tests/src", ".rs"));
     sources.extend(read_files("tests/runner/src", ".rs"));
     // These files are generated from the .proto files.
@@ -334,7 +314,9 @@ fn local_write_findings(path: &str, text: &str) -> Vec<String> {
 fn object_key_findings(path: &str, text: &str) -> Vec<String> {
     const KEY_FRAGMENTS: [&str; 5] =
         ["manifests/", "images/", "pieces/", ".minisig\"", "\"etcdr.json\""];
-    if path == "crates/repository/src/layout.rs" || path.starts_with("crates/repository/src/layout/") {
+    if path == "crates/repository/src/layout.rs"
+        || path.starts_with("crates/repository/src/layout/")
+    {
         return Vec::new();
     }
 
@@ -461,13 +443,10 @@ fn unsafe_code_is_forbidden_everywhere() {
 
 #[test]
 fn sibling_modules_have_no_dependency_cycles() {
-    let members = workspace_root().read_dir().expect("the workspace").flatten();
-    let members: Vec<_> = members.filter(|entry| entry.path().join("src").is_dir()).collect();
-    assert!(members.len() >= 7, "the crates were not found");
-
-    for member in members {
-        let name = member.file_name().display().to_string();
-        let src = format!("{name}/src/");
+    let mut dirs = library_source_dirs();
+    dirs.extend(["cli/src", "tests/src", "tests/runner/src"].map(String::from));
+    for name in dirs {
+        let src = format!("{name}/");
         let sources = read_files(&src, ".rs").into_iter().filter_map(|(path, text)| {
             let relative_path = path.strip_prefix(&src)?.to_owned();
             // Skip separate binaries and generated code.
@@ -480,12 +459,11 @@ fn sibling_modules_have_no_dependency_cycles() {
 
 #[test]
 fn methods_of_a_type_have_no_call_cycles_across_files() {
-    let findings: Vec<_> = [&LIBRARY_SOURCE_DIRS[..], &["cli/src"]]
-        .concat()
-        .iter()
-        .flat_map(|dir| cycles::method_cycle_findings(&read_files(dir, ".rs")))
-        .collect();
-    assert_no_findings(findings);
+    let mut findings = cycles::method_cycle_findings(&read_files("cli/src", ".rs"));
+    for dir in library_source_dirs() {
+        findings.extend(cycles::method_cycle_findings(&read_files(&dir, ".rs")));
+    }
+    assert_no_findings(findings.into_iter().collect());
 }
 
 #[test]
@@ -494,16 +472,18 @@ fn only_durable_writes_files_and_only_layout_builds_keys() {
     assert_no_findings(apply_rule(read_files("crates/repository/src", ".rs"), object_key_findings));
     assert_eq!(local_write_findings("restore-engine/src/x.rs", "fs::rename(a, b)?;").len(), 1);
     assert_eq!(
-        object_key_findings("crates/repository/src/x.rs", "format!(\"{cluster}/manifests/{id}\")").len(),
+        object_key_findings("crates/repository/src/x.rs", "format!(\"{cluster}/manifests/{id}\")")
+            .len(),
         1
     );
 }
 
 #[test]
 fn watches_and_hashes_pass_their_gates() {
-    for dir in ["operations/src", "agent/src", "cli/src"] {
-        assert_no_findings(apply_rule(read_files(dir, ".rs"), costly_request_findings));
-    }
+    let mut sources = product_sources();
+    // The first defines the requests, and the second computes its own hashes.
+    sources.retain(|(path, _)| !path.starts_with("crates/node/") && !path.starts_with("restore-"));
+    assert_no_findings(apply_rule(sources, costly_request_findings));
     let calls = "a.watch_all(b);\na.hash_kv(b);\nhash_at(a, b);";
     assert_eq!(costly_request_findings("agent/src/x.rs", calls).len(), 3);
 }

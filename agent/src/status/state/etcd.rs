@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::save::parse_alarm;
+use etcdr_backup::save::parse_alarm;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{CertificateStatus, QuotaStatus};
 use etcdr_schemas::{ClusterId, Quorum};
+use etcdr_upkeep::maintenance::ObservedMember;
 
 use super::super::conditions as kinds;
 use super::super::conditions::WarningCause;
 use super::{MAX_LIST_ENTRIES, ObservedState, member_display_name};
 use crate::event::{ListedSnapshot, cluster_of};
-use etcdr_operations::maintenance::ObservedMember;
 
 impl ObservedState {
     /// Records the result of polling the members, and raises or clears the conditions of each

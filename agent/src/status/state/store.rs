@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, DurationRound as _, TimeDelta, Utc};
-use etcdr_operations::archive::{ArchiveProgress, ArchivedTimes};
-use etcdr_operations::setup::key_pairs::{KeyFault, KeyPair};
+use etcdr_backup::archive::{ArchiveProgress, ArchivedTimes};
 use etcdr_repository::StoreWait;
 use etcdr_schemas::report::{HashedRevision, StreamLag, StreamStatus};
 use etcdr_schemas::repository::AgentRecipients;
 use etcdr_schemas::{Message, SnapshotId, Subcommand, message};
+use etcdr_setup::key_pairs::{KeyFault, KeyPair};
 
 use super::kinds::{self, WarningKind};
 use super::{MAX_LIST_ENTRIES, ObservedState, truncate_text};

@@ -6,9 +6,9 @@ use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use etcdr_operations::support::stop::StopFlag;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::{ExitCode, NoticeKind};
+use etcdr_setup::support::stop::StopFlag;
 
 use crate::failure::{FailureContext as _, Result};
 use crate::{context, output};

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use etcdr_agent::admin::{Client, Credentials, Refresh};
-use etcdr_operations::install::{self, Agent, Context, Request, Sandbox};
-use etcdr_operations::platform::MANIFESTS;
-use etcdr_operations::support::wait::Event;
+use etcdr_host::install::{self, Agent, Context, Request, Sandbox};
+use etcdr_platform::MANIFESTS;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{InstallReport, StatusReport};
 use etcdr_schemas::{ExitCode, NoProgress};
+use etcdr_setup::support::wait::Event;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
 

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use etcdr_operations::audit::kinds;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     ArchiveAudit, AuditOutcome, AuditReader, AuditReport, AuditResult, AuditSet, AuditState,
     AuditVerdict, Finding, Severity,
 };
 use etcdr_schemas::units::{format_bytes, format_point_time};
+use etcdr_upkeep::audit::kinds;
 
 use crate::short_ids::ShortSnapshotIds;
 use crate::{output, text_wrap};

@@ -7,13 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use etcdr_backup::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
 use etcdr_node::{
     Client, ClusterOptions, ConnectOptions, EtcdBinary, LocalCluster, MemberSpec, free_urls,
 };
-use etcdr_operations::platform::collection::FileSelection;
-use etcdr_operations::restore as operation;
-use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
-use etcdr_operations::support::stop::StopFlag;
+use etcdr_platform::collection::FileSelection;
+use etcdr_recovery::restore as operation;
 use etcdr_repository::{Identities, Location, Repository, SealOptions, StoreOptions, keys};
 use etcdr_restore_engine::check;
 use etcdr_restore_engine::membership::InitialCluster;
@@ -24,6 +23,7 @@ use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::report::{DemoReport, RestoreReceipt};
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ClusterName, NoProgress, Progress, Revision};
+use etcdr_setup::support::stop::StopFlag;
 
 use super::objects::generate_kubernetes_object;
 use super::stage_log::DemoStageLog;

@@ -1,12 +1,12 @@
 //! `etcdr drill --all-clusters`: runs a drill for each cluster in turn.
 
-use etcdr_operations::drill::{self, Caller, DrillRequest};
-use etcdr_operations::exit_code;
-use etcdr_operations::reports::drills;
-use etcdr_operations::support::stop::StopFlag;
+use etcdr_backup::reports::drills;
+use etcdr_recovery::drill::{self, Caller, DrillRequest};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{DrillReport, DrillSet};
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_upkeep::exit_code;
 
 use super::Args;
 use crate::failure::Result;

@@ -8,10 +8,10 @@ use etcdr_agent::format::{
     seconds, span,
 };
 use etcdr_agent::pages;
-use etcdr_operations::exit_code;
-use etcdr_operations::reports::period::{self, Period};
+use etcdr_backup::reports::period::{self, Period};
 use etcdr_schemas::report::{DrillDay, DrillHistory, DrillPeriod, DrillSummary, DrillVerdict};
 use etcdr_schemas::{ExitCode, NoticeKind};
+use etcdr_upkeep::exit_code;
 
 use super::reports::{load_drills, warn_about_untrusted_reports, write_file};
 use crate::exit::CliError;

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use etcdr_agent::pages;
-use etcdr_operations::exit_code;
-use etcdr_operations::reports::drills::{self, StoredDrills};
+use etcdr_backup::reports::drills::{self, StoredDrills};
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::{DrillHistory, DrillReport};
 use etcdr_schemas::{ClusterName, ExitCode, NoticeKind, Subcommand, message};
+use etcdr_upkeep::exit_code;
 
 use super::render;
 use crate::exit::CliError;

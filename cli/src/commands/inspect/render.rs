@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use etcdr_operations::verify;
+use etcdr_backup::verify;
 use etcdr_schemas::Message;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::inspect::{

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::keys::{self, KeyChange};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::KeyChangeReport;
+use etcdr_upkeep::keys::{self, KeyChange};
 
 use crate::failure::Result;
 use crate::options::Global;

@@ -2,15 +2,15 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::keys::{RotateRequest, Rotated};
-use etcdr_operations::setup::trust;
-use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::{OperationKind, exit_code};
 use etcdr_repository::Recipients;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{KeyRotateReport, RotateOutcome, RotatedSnapshot};
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, HasNotices as _, Subcommand, message};
+use etcdr_setup::trust::memory::Memory;
+use etcdr_setup::{OperationKind, trust};
+use etcdr_upkeep::exit_code;
+use etcdr_upkeep::keys::{RotateRequest, Rotated};
 
 use crate::exit::CliError;
 use crate::failure::{Failure, Result};

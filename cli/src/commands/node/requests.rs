@@ -8,18 +8,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::exit_code;
-use etcdr_operations::node::point_import::PointInTimeImport;
-use etcdr_operations::node::recover::{
+use etcdr_platform::join::OtherMembers;
+use etcdr_platform::member_record::{NodeFolder, Order};
+use etcdr_recovery::node::point_import::PointInTimeImport;
+use etcdr_recovery::node::recover::{
     PreparedRestore, Proposal, ProposalRequest, read_confirmed_plan,
 };
-use etcdr_operations::platform::join::OtherMembers;
-use etcdr_operations::platform::member_record::{NodeFolder, Order};
-use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{NodeStatus, NodeStatusReport};
 use etcdr_schemas::{ExitCode, Message, NodePhase, NoticeKind, Subcommand, message};
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_upkeep::exit_code;
 
 use crate::commands::choice::with_choices;
 use crate::exit::CliError;

@@ -1,6 +1,6 @@
 //! Renders the results of `etcdr recover` as text.
 
-use etcdr_operations::recover::{Briefing, BriefingSection};
+use etcdr_host::recover::{Briefing, BriefingSection};
 use etcdr_schemas::escape::escape;
 use etcdr_schemas::report::RecoverReport;
 use etcdr_schemas::units::format_point_time;

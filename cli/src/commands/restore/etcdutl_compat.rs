@@ -3,12 +3,12 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::Error;
-use etcdr_operations::support::stop::StopFlag;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::plan::Bump;
 use etcdr_schemas::{ExitCode, Subcommand, message};
+use etcdr_setup::Error;
+use etcdr_setup::support::stop::StopFlag;
 
 use super::content::ContentFlags;
 use super::replay::ReplayFlags;

@@ -1,7 +1,7 @@
 //! Runs the checks that can refuse a restore, and adds the commands that override a refusal.
 
-use etcdr_operations::Error;
-use etcdr_operations::restore::{self, PlannedRestore, RestoreRefusal, old_cluster};
+use etcdr_recovery::Error;
+use etcdr_recovery::restore::{self, PlannedRestore, RestoreRefusal, old_cluster};
 use etcdr_schemas::{Message, Notice, NoticeKind, message};
 
 use super::Args;

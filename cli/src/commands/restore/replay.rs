@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_operations::salvage::ReplayOptions;
+use etcdr_recovery::salvage::ReplayOptions;
 use etcdr_schemas::message::quote;
 
 use crate::context::absolute_path;

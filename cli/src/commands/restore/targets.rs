@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::platform::this_host;
+use etcdr_platform::this_host;
 use etcdr_restore_engine::facts::FormerMember;
 use etcdr_restore_engine::membership::{self, InitialCluster};
 use etcdr_restore_engine::plan::Target;

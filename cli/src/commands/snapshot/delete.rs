@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-use etcdr_operations::{OperationKind, prune};
 use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{DeleteReport, PruneOutcome};
 use etcdr_schemas::{ClusterId, ExitCode, HasNotices as _, SnapshotId};
+use etcdr_setup::OperationKind;
+use etcdr_upkeep::prune;
 
 use crate::commands::prune::prune_action_label;
 use crate::exit::CliError;

@@ -3,20 +3,20 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcdr_operations::export::{self, Destination, Exported, ExportedFiles};
-use etcdr_operations::lookup::{Locate, Reference};
-use etcdr_operations::platform::host_file;
-use etcdr_operations::restore::export_with_bumped_revision;
-use etcdr_operations::support::stop::StopFlag;
+use etcdr_backup::export::{self, Destination, Exported, ExportedFiles};
+use etcdr_backup::lookup::{Locate, Reference};
+use etcdr_platform::host_file;
+use etcdr_recovery::restore::export_with_bumped_revision;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::ExportReport;
+use etcdr_setup::support::stop::StopFlag;
 
 use crate::commands::choice::use_choice;
 use crate::exit::CliError;
-use crate::failure::Result;
+use crate::failure::{Failure, Result};
 use crate::options::Global;
 use crate::resolve::{PointFlags, RecoveryPointLookup};
 use crate::{context, output, scratch};
@@ -141,8 +141,8 @@ impl Args {
 
         let write = async |choice| {
             if !self.bump_revision {
-                return export::recovery_point(choice, destination, &resolver.progress, &stop)
-                    .await;
+                let export = export::recovery_point(choice, destination, &resolver.progress, &stop);
+                return Ok::<_, Failure>(export.await?);
             }
             let clock = Arc::new(context::now);
             let bumped = export_with_bumped_revision(resolver, choice, destination, clock, &stop);

@@ -3,18 +3,16 @@
 use std::io::{IsTerminal as _, Write as _, stdout};
 use std::path::PathBuf;
 
-use etcdr_operations::exit_code;
-use etcdr_operations::get::FoundKeys;
-use etcdr_operations::lookup::keyspace::{
-    KeyMatches, Values, Version, find_saved_encryption_configs,
-};
-use etcdr_operations::platform::LocalControlPlane;
-use etcdr_operations::support::at_rest::EncryptionConfig;
+use etcdr_backup::get::FoundKeys;
+use etcdr_backup::lookup::keyspace::{KeyMatches, Values, Version, find_saved_encryption_configs};
+use etcdr_platform::LocalControlPlane;
 use etcdr_restore_engine::kubernetes::ManifestMetadata;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKeysReport;
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
+use etcdr_setup::support::at_rest::EncryptionConfig;
+use etcdr_upkeep::exit_code;
 
 use crate::commands::objects::{self, ObjectFlags};
 use crate::exit::CliError;

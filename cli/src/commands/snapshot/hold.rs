@@ -1,13 +1,13 @@
 //! `etcdr snapshot hold`: holds a snapshot, or releases it.
 
 use chrono::{DateTime, Duration, Utc};
-use etcdr_operations::archive::{self, HoldEntry};
-use etcdr_operations::holds::{Release, Target};
-use etcdr_operations::lookup::{Reference, Source};
+use etcdr_backup::archive::{self, HoldEntry};
+use etcdr_backup::lookup::{Reference, Source};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::Period;
 use etcdr_schemas::report::HoldReport;
 use etcdr_schemas::{ExitCode, Hold, NoticeKind};
+use etcdr_upkeep::holds::{Release, Target};
 
 use crate::commands::rerun::require_clear_period;
 use crate::exit::CliError;

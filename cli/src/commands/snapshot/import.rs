@@ -3,16 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::OperationKind;
-use etcdr_operations::lookup::files;
-use etcdr_operations::save::SaveOutcome;
-use etcdr_operations::save::import::{self, ImportRequest, TakenAt};
-use etcdr_operations::setup::trust;
-use etcdr_operations::support::stop::StopFlag;
+use etcdr_backup::lookup::files;
+use etcdr_backup::save::SaveOutcome;
+use etcdr_backup::save::import::{self, ImportRequest, TakenAt};
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Repository, unpack};
 use etcdr_restore_engine::check::v2_store::v2_keys_beside;
 use etcdr_schemas::ExitCode;
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_setup::{OperationKind, trust};
 
 use super::save::{StoringFlags, add_encryption_key_notices, report_saved_snapshot};
 use crate::exit::CliError;

@@ -1,13 +1,14 @@
 //! `etcdr snapshot list`: prints a table of a cluster's snapshots.
 
-use etcdr_operations::list::{self, Listed};
-use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::{status, verify};
+use etcdr_backup::list::{self, Listed};
+use etcdr_backup::verify;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{FileList, FileState, SnapshotFile, SnapshotList, SnapshotSummary};
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind, NoticeLevel};
+use etcdr_setup::trust::memory::Memory;
+use etcdr_upkeep::status;
 
 use crate::failure::Result;
 use crate::files::ExternalSnapshots;

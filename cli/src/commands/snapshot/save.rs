@@ -7,17 +7,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::ArgMatches;
-use etcdr_operations::save::ancestor::{AncestorCheck, Initiator};
-use etcdr_operations::save::{self, AlwaysCommit, RetryBudget, SaveOutcome, SaveRequest, Stages};
-use etcdr_operations::setup::key_pairs;
-use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::setup::trust::{self, RecipientChoice};
-use etcdr_operations::{Error, OperationKind};
+use etcdr_backup::Error;
+use etcdr_backup::save::ancestor::{AncestorCheck, Initiator};
+use etcdr_backup::save::{self, AlwaysCommit, RetryBudget, SaveOutcome, SaveRequest, Stages};
 use etcdr_repository::{Recipients, Repository, Succession};
 use etcdr_schemas::manifest::AgreementKind;
 use etcdr_schemas::report::{SignatureState, SnapshotReport};
 use etcdr_schemas::units::{Size, Span, UnitError, format_bytes};
 use etcdr_schemas::{ExitCode, HasNotices as _, Notice, NoticeKind};
+use etcdr_setup::trust::memory::Memory;
+use etcdr_setup::trust::{self, RecipientChoice};
+use etcdr_setup::{OperationKind, key_pairs};
 use tokio::task::JoinSet;
 
 use crate::commands::status::AgentFiles;

@@ -5,11 +5,11 @@ use std::time::Duration;
 use chrono::{DateTime, Utc};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use etcdr_agent::format::{clusters_summary, problem, relative, span, upkeep_run};
-use etcdr_operations::exit_code;
-use etcdr_operations::status::{self, Sizes};
 use etcdr_schemas::report::{ClusterStatus, ClustersReport, ProblemKind, Upkeep};
 use etcdr_schemas::units::{Span, format_bytes};
 use etcdr_schemas::{ExitCode, HasNotices as _, NoticeKind};
+use etcdr_upkeep::exit_code;
+use etcdr_upkeep::status::{self, Sizes};
 
 use crate::failure::Result;
 use crate::options::{Global, parse_duration};

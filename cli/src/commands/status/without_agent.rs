@@ -3,14 +3,14 @@
 
 use etcdr_agent::admin;
 use etcdr_agent::format::{moment, span};
-use etcdr_operations::install::upkeep;
-use etcdr_operations::list::timeline;
-use etcdr_operations::maintenance::{Members, Probe, quorum_of};
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::list::timeline;
+use etcdr_host::install::upkeep;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::config::EtcdConfig;
 use etcdr_schemas::manifest::{Alarm, Encryption};
 use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
+use etcdr_setup::settings::Settings;
+use etcdr_upkeep::maintenance::{Members, Probe, quorum_of};
 
 use crate::failure::{Failure, Result};
 use crate::options::{Global, OutputFormat};
@@ -115,7 +115,7 @@ async fn check_etcd_availability(settings: &Settings) -> (bool, Vec<Notice>) {
     }
 
     let problem = match probe_etcd(settings).await {
-        Err(etcdr_operations::Error::Node(error)) if error.is_access_problem() => {
+        Err(etcdr_setup::Error::Node(error)) if error.is_access_problem() => {
             let text =
                 message![format!("no access to etcd: {error}. Run "), Subcommand::ConfigCheck];
             return (false, vec![NoticeKind::StatusEtcdUnavailable.with(text)]);
@@ -135,7 +135,7 @@ async fn check_etcd_availability(settings: &Settings) -> (bool, Vec<Notice>) {
     point_to_recover(format!("{problem}. Run "))
 }
 
-async fn probe_etcd(settings: &Settings) -> Result<Probe, etcdr_operations::Error> {
+async fn probe_etcd(settings: &Settings) -> Result<Probe, etcdr_setup::Error> {
     Ok(Members::new(settings.own_member()?).probe(&[]).await?)
 }
 

@@ -1,12 +1,12 @@
 //! `etcdr stream fold`: saves a point in time as a standalone snapshot.
 
-use etcdr_operations::archive::PointName;
-use etcdr_operations::export;
-use etcdr_operations::holds::hold_folded;
-use etcdr_operations::lookup::Reference;
-use etcdr_operations::support::stop::StopFlag;
+use etcdr_backup::archive::PointName;
+use etcdr_backup::export;
+use etcdr_backup::lookup::Reference;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::{ExitCode, Subcommand, message};
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_upkeep::holds::hold_folded;
 
 use crate::commands::choice::use_choice;
 use crate::commands::snapshot::{StoringFlags, import_snapshot_file, report_saved_snapshot};

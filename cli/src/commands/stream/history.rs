@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::archive::{
+use etcdr_backup::archive::{
     Deletion, Finder, HistoryQuestion, key_history, last_deletion, spans_all_kinds,
 };
-use etcdr_operations::lookup::keyspace::{self, KeyMatches, Keyspace, Values};
+use etcdr_backup::lookup::keyspace::{self, KeyMatches, Keyspace, Values};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
 use etcdr_restore_engine::scan::Unread;
@@ -179,7 +179,7 @@ async fn read_history(finder: &Finder<'_>, query: HistoryQuestion) -> Result<Key
 async fn search_latest_snapshot(
     finder: &Finder<'_>,
     selector: &Selector,
-) -> Result<Option<(KeyMatches, Unread)>, etcdr_operations::Error> {
+) -> Result<Option<(KeyMatches, Unread)>, etcdr_backup::Error> {
     let read = async {
         let id =
             finder.repository.resolve(finder.cluster, &SnapshotName::latest(), finder.now).await?;
@@ -187,7 +187,7 @@ async fn search_latest_snapshot(
         keyspace.search_readable(selector.clone(), Values::Single).await
     };
     match read.await {
-        Err(error @ etcdr_operations::Error::Ambiguous(_)) => Err(error),
+        Err(error @ etcdr_backup::Error::Ambiguous(_)) => Err(error),
         result => Ok(result.ok()),
     }
 }

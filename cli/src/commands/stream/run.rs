@@ -3,11 +3,12 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use etcdr_operations::archive::writing::accounts::Accounts;
-use etcdr_operations::archive::{ArchiveProgress, Archiver, BaseSnapshotThrottle};
-use etcdr_operations::support::stop::StopFlag;
-use etcdr_operations::{Error, prune};
+use etcdr_backup::Error;
+use etcdr_backup::archive::writing::accounts::Accounts;
+use etcdr_backup::archive::{ArchiveProgress, Archiver, BaseSnapshotThrottle};
 use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_upkeep::prune;
 use futures_util::FutureExt as _;
 
 use crate::commands::agent;

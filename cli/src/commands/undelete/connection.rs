@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use etcdr_node::{Client, ConnectOptions, Status};
-use etcdr_operations::platform::LocalControlPlane;
+use etcdr_platform::LocalControlPlane;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::message::quote;
 

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_operations::undelete::{Outcome, Plan, UndoTools};
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::{Named as _, UndeleteReport};
 use etcdr_schemas::{ExitCode, Revision, Subcommand, SuggestedCommand};
+use etcdr_undo::undelete::{Outcome, Plan, UndoTools};
 
 use super::Args;
 use super::connection::TargetEtcdConnection;

@@ -1,21 +1,21 @@
 //! Reads the requested objects from the recovery point that the user named, or from the one before
 //! their deletion.
 
+use etcdr_backup::lookup::Reference;
+use etcdr_backup::lookup::keyspace::Keyspace;
 use etcdr_node::Client;
-use etcdr_operations::exit_code;
-use etcdr_operations::lookup::Reference;
-use etcdr_operations::lookup::keyspace::Keyspace;
-use etcdr_operations::support::at_rest::EncryptionConfig;
-use etcdr_operations::undelete::{
-    self, Adjustments, Ambiguity, Choice, ChosenObjects, ChosenPoint, DeletionSearch, Objects, Pin,
-    ReadObjects,
-};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::report::undelete::IncidentChoice;
 use etcdr_schemas::{
     Diagnose as _, ExitCode, Notice, NoticeKind, Subcommand, SuggestedCommand, message,
 };
+use etcdr_setup::support::at_rest::EncryptionConfig;
+use etcdr_undo::undelete::{
+    self, Adjustments, Ambiguity, Choice, ChosenObjects, ChosenPoint, DeletionSearch, Objects, Pin,
+    ReadObjects,
+};
+use etcdr_upkeep::exit_code;
 
 use super::Args;
 use crate::commands::objects;
@@ -214,7 +214,7 @@ async fn read_point(
 }
 
 async fn corrupt_source_error(
-    cause: &etcdr_operations::Error,
+    cause: &etcdr_backup::Error,
     keyspace: &Keyspace,
     selector: &Selector,
     command: &CommandLine,

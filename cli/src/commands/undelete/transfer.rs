@@ -5,12 +5,12 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Read, Write as _};
 use std::path::{Path, PathBuf};
 
-use etcdr_operations::undelete::{Objects, Plan, group_by_kind};
 use etcdr_repository::keys::EncryptTo;
 use etcdr_repository::{Identities, Recipients, read_secret_file};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::{Diagnose as _, ExitCode, key_text};
+use etcdr_undo::undelete::{Objects, Plan, group_by_kind};
 
 use super::layout::Layout;
 use super::render;

@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
 
-use etcdr_operations::platform::LocalControlPlane;
-use etcdr_operations::undelete::{Reversal, WrongCluster};
+use etcdr_platform::LocalControlPlane;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::report::undelete::ObjectVerdict;
+use etcdr_undo::undelete::{Reversal, WrongCluster};
 
 use super::connection::TargetEtcdConnection;
 use super::layout::Layout;

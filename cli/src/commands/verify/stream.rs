@@ -1,12 +1,12 @@
 //! `etcdr verify --stream`: verifies the change archive.
 
-use etcdr_operations::archive::reading::check::{UNCHECKED, check};
-use etcdr_operations::exit_code;
+use etcdr_backup::archive::reading::check::{UNCHECKED, check};
 use etcdr_repository::Identities;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Level, StreamVerifyReport};
 use etcdr_schemas::units::format_bytes;
+use etcdr_upkeep::exit_code;
 
 use super::super::stream::{EMPTY_ARCHIVE_MESSAGE, render_archived_ranges};
 use super::print_findings;

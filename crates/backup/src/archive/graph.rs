@@ -16,12 +16,13 @@
 //!   for spooled changes that conflict with their timeline.
 //! - The objects that all retained plans need: `retained`.
 
+use etcdr_setup::backup_cache::UncachedObjects;
+
 use crate::Error;
-use crate::backup_cache::UncachedObjects;
 
 pub(super) mod base_snapshots;
 pub(super) mod chains;
-pub(crate) mod coverage;
+pub mod coverage;
 pub(super) mod ends;
 pub(super) mod evidence;
 pub(super) mod forks;
@@ -39,7 +40,7 @@ pub(super) mod seen;
 pub(super) mod skipped;
 pub(super) mod staleness;
 pub(super) mod timeline_end;
-pub(crate) mod timeline_records;
+pub mod timeline_records;
 pub(super) mod timelines;
 
 /// The result of a pure function that works only on objects already read from the repository.

@@ -6,13 +6,13 @@
 
 pub(super) mod accounts;
 pub(super) mod builder;
-pub(crate) mod changes;
+pub mod changes;
 pub mod check;
 pub(super) mod fallback;
 pub(super) mod finder;
 pub(super) mod forks;
-pub(crate) mod gaps;
-pub(crate) mod incidents;
+pub mod gaps;
+pub mod incidents;
 pub(super) mod joins;
 pub(super) mod key_history;
 pub(super) mod lineages;
@@ -25,3 +25,12 @@ pub(super) mod restorable_periods;
 mod skipped;
 pub(super) mod spool;
 pub(super) mod survey;
+
+#[cfg(test)]
+mod scripted;
+#[cfg(test)]
+use self::{
+    changes::{ScannedChange, ScannedPeriod},
+    gaps::Stretch,
+    incidents::{RemovalHistory, removals::RemovalTracker},
+};

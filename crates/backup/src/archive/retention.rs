@@ -5,3 +5,4 @@ pub(super) mod expiration;
 pub(super) mod holds;
 pub(super) mod merged;
 pub(super) mod passes;
+pub(super) mod snapshots;

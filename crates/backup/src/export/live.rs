@@ -10,13 +10,14 @@ use etcdr_node::{ConnectOptions, SnapshotStream};
 use etcdr_restore_engine::stream::{ScannedSnapshot, SnapshotScanner};
 use etcdr_schemas::diagnose::wrap_in_io_error;
 use etcdr_schemas::{ClusterId, MemberId, Notice, NoticeKind, Progress};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::support::stop::Interrupted;
 use futures_util::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use super::{Destination, Error, write_chunks};
 use crate::save::{Pace, health, source};
-use crate::support::stop::Interrupted;
 
 /// The maximum number of chunks queued between the stream and the disk. etcd sends 32 KiB per
 /// chunk.
@@ -86,7 +87,9 @@ pub async fn live(
             scan_result: None,
         };
         write_chunks(&mut chunks, destination, writer_progress.as_ref())?;
-        chunks.scan_result.ok_or_else(|| Error::Io(wrap_in_io_error(Interrupted)))
+        chunks
+            .scan_result
+            .ok_or_else(|| Error::Setup(SetupError::Io(wrap_in_io_error(Interrupted))))
     });
     let sent = pace.with_time_limit(forward_snapshot_stream(stream, sender, &pace)).await;
     let written = writer.await?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use chrono::{DateTime, Utc};
+use etcdr_platform::saved_search::FileSavers;
 use etcdr_repository::{
     ClusterObjects, Identities, Lineages, Listing, Loss, RecentSnapshots, Repository,
     VerificationStatus,
@@ -10,13 +11,12 @@ use etcdr_repository::{
 use etcdr_schemas::report::{BreakReport, SnapshotList, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, ClusterName, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::memory::Memory;
 
 use crate::list::{self, Listed};
 use crate::lookup::replicas;
-use crate::platform::saved_search::FileSavers;
 use crate::reports::audits;
-use crate::setup::settings::Settings;
-use crate::setup::trust::memory::Memory;
 use crate::{Error, archive};
 
 /// The number of audit reports that [`read_latest`] reads.
@@ -34,9 +34,9 @@ pub struct Backups {
     /// The breaks between the lineages, oldest first.
     pub breaks: Vec<BreakReport>,
     /// The etcd clusters that are being backed up, if there are several.
-    pub(crate) live_clusters: Vec<ClusterId>,
+    pub live_clusters: Vec<ClusterId>,
     /// The host that has saved each snapshot's files.
-    pub(crate) savers: FileSavers,
+    pub savers: FileSavers,
 }
 
 /// Reads the restorable periods, the snapshots and the breaks between them.
@@ -56,7 +56,7 @@ pub async fn read_backups(
 }
 
 /// Like [`read_backups`], as if changes were kept only for `keep`. Older segments are not read.
-pub(crate) async fn read_recent_backups(
+pub async fn read_recent_backups(
     settings: &Settings,
     repository: &Repository,
     keep: Span,
@@ -82,7 +82,7 @@ pub struct LatestBackups {
     /// The time of the latest recovery point.
     pub until: Option<DateTime<Utc>>,
     /// The times of the newest restorable snapshot and of the end of each archived period.
-    pub(crate) times: Vec<DateTime<Utc>>,
+    pub times: Vec<DateTime<Utc>>,
     /// The newest snapshot.
     pub snapshot: Option<SnapshotId>,
     /// The loss before that snapshot, if its alarm is active.

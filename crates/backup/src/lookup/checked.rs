@@ -1,13 +1,13 @@
 //! The result of a lookup, which exists only once it has been checked for newer data.
 
 use etcdr_schemas::Notice;
+use etcdr_setup::support::alternative::{Alternative, PinnedPoint};
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::Resolution;
 use super::signatures::Unverified;
 use crate::Error;
 use crate::archive::{Position, Seen};
-use crate::support::alternative::{Alternative, PinnedPoint};
-use crate::support::skipped::SkippedData;
 
 /// The data that a reference resolves to, with any newer data that the choice has left behind.
 #[must_use]
@@ -23,7 +23,8 @@ pub struct Lookup<T> {
 /// The data that is newer than the chosen data, or may be.
 #[derive(Debug, Clone, Default)]
 pub struct LeftBehind {
-    pub(crate) skipped: Vec<SkippedData>,
+    /// The data that could not be evaluated.
+    pub skipped: Vec<SkippedData>,
     /// The restorable data that is not known to continue the chosen data.
     pub(super) rivals: Vec<Alternative>,
 }
@@ -35,7 +36,7 @@ impl LeftBehind {
     }
 
     /// Returns the data that can be restored instead of the chosen data.
-    pub(crate) fn alternatives(&self) -> Vec<Alternative> {
+    pub fn alternatives(&self) -> Vec<Alternative> {
         let newer = self.skipped.iter().filter_map(|skipped| skipped.alternative.clone());
         self.rivals.iter().cloned().chain(newer).collect()
     }
@@ -103,7 +104,7 @@ impl<T> Lookup<T> {
     }
 
     /// Returns the position of a snapshot or a point in time in a repository.
-    pub(crate) const fn position(&self) -> Option<Position> {
+    pub const fn position(&self) -> Option<Position> {
         self.position
     }
 
@@ -122,11 +123,13 @@ impl<T> Lookup<T> {
         self.resolution.secondary.as_deref()
     }
 
-    pub(crate) const fn unverified(&self) -> Option<&Unverified> {
+    /// Returns the reason why the chosen data is not verified, if there is one.
+    pub const fn unverified(&self) -> Option<&Unverified> {
         self.unverified.as_ref()
     }
 
-    pub(crate) const fn left_behind(&self) -> &LeftBehind {
+    /// Returns the data that is newer than the chosen data, or may be.
+    pub const fn left_behind(&self) -> &LeftBehind {
         &self.left_behind
     }
 
@@ -138,7 +141,7 @@ impl<T> Lookup<T> {
     }
 
     /// Returns the result, and appends the data that was left behind to `skipped`.
-    pub(crate) fn record_in(self, skipped: &mut Vec<SkippedData>) -> Resolution<T> {
+    pub fn record_in(self, skipped: &mut Vec<SkippedData>) -> Resolution<T> {
         skipped.extend(self.left_behind.skipped);
         self.resolution
     }

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::{Diagnose, Diagnosis, ExitCode, Notice, Revision, SnapshotId};
+use etcdr_setup::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 
 use super::depth::Depth;
 use super::{
@@ -20,7 +21,6 @@ use super::{
 };
 use crate::Error;
 use crate::archive::{Finder, ForkedChanges, FoundPoint, forked_changes};
-use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 
 /// The data that a reference has resolved to, with the other data that it could have meant.
 pub struct Choice<P> {
@@ -71,7 +71,6 @@ pub struct Ambiguity {
 
 impl Resolver<'_> {
     /// Resolves a reference whose data will be restored, exported or written back.
-    #[expect(private_bounds, reason = "other crates cannot add a depth")]
     pub async fn choose<P, D: Depth<P>>(
         &self,
         reference: &Reference,
@@ -123,7 +122,6 @@ impl Resolver<'_> {
 impl PendingChoice {
     /// Resolves `name` with a `resolver` for the selected repository. It is the name of the
     /// selection, or that of an earlier point if the data of that name is corrupt.
-    #[expect(private_bounds, reason = "other crates cannot add a depth")]
     pub async fn resolve<P, D: Depth<P>>(
         &self,
         resolver: &Resolver<'_>,
@@ -141,7 +139,7 @@ impl PendingChoice {
 
 impl Query<'_> {
     /// Does what [`Resolver::choose`] and [`Choice::confirm`] do, within one open repository.
-    pub(crate) async fn choose(
+    pub async fn choose(
         &self,
         finder: &Finder<'_>,
         notices: &mut Vec<Notice>,
@@ -164,7 +162,7 @@ impl Query<'_> {
 
 impl<P> Choice<P> {
     /// Returns the choice of a local file.
-    pub(crate) const fn of_file(path: PathBuf) -> Self {
+    pub const fn of_file(path: PathBuf) -> Self {
         Self { source: Source::File(path), meanings: None }
     }
 
@@ -175,12 +173,12 @@ impl<P> Choice<P> {
     }
 
     /// Lends the data to the checks that precede its use.
-    pub(crate) const fn for_checks(&self) -> &Source<P> {
+    pub const fn for_checks(&self) -> &Source<P> {
         &self.source
     }
 
     /// Returns the reason why [`Self::confirm`] would fail.
-    pub(crate) fn ambiguity(&self) -> Option<Box<Ambiguity>> {
+    pub fn ambiguity(&self) -> Option<Box<Ambiguity>> {
         self.meanings.as_ref()?.ambiguity(None)
     }
 
@@ -189,7 +187,7 @@ impl<P> Choice<P> {
     /// # Errors
     /// Returns [`Error::AmbiguousName`] if the name is a moving one, and other restorable data may
     /// be the right choice, or a public key does not verify the newest data.
-    pub(crate) fn confirm(self) -> Result<Source<P>, Error> {
+    pub fn confirm(self) -> Result<Source<P>, Error> {
         if let Some(meanings) = &self.meanings {
             meanings.confirm(None)?;
         }
@@ -197,10 +195,10 @@ impl<P> Choice<P> {
     }
 
     /// Like [`Self::confirm`], for data that `replay` continues with a WAL up to some revision.
-    pub(crate) async fn confirm_replayed<T>(
+    pub async fn confirm_replayed<T, E: From<Error>>(
         self,
-        replay: impl AsyncFnOnce(Source<P>) -> Result<(T, Revision), Error>,
-    ) -> Result<T, Error> {
+        replay: impl AsyncFnOnce(Source<P>) -> Result<(T, Revision), E>,
+    ) -> Result<T, E> {
         let (replayed, revision) = replay(self.source).await?;
         if let Some(meanings) = &self.meanings {
             meanings.confirm(Some(revision))?;

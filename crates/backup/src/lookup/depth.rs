@@ -39,10 +39,11 @@ pub enum Purpose {
 }
 
 /// A way to obtain a point in time as a `P`.
-pub(crate) trait Depth<P> {
+pub trait Depth<P> {
     /// Whether the caller reads the same objects again, so that the source keeps the downloads.
     const KEEPS_DOWNLOADS: bool = false;
 
+    /// Finds the point `name`, and prepares it as far as this depth requires.
     fn search<'a>(
         &'a self,
         finder: &'a Finder<'_>,
@@ -50,11 +51,12 @@ pub(crate) trait Depth<P> {
         scope: SearchScope,
     ) -> BoxFuture<'a, Search<Prepared<P>>>;
 
+    /// Returns the plan that `point` was prepared from.
     fn found(point: &P) -> &FoundPoint;
 }
 
 /// A point in time, with what its preparation has to report.
-pub(crate) struct Prepared<P> {
+pub struct Prepared<P> {
     pub(super) point: P,
     /// The note about the check of its records, if they were read.
     pub(super) verification: Option<Notice>,

@@ -24,12 +24,12 @@ use etcdr_schemas::config::EXTERNAL_URL_PREFIX;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{FileState, SnapshotFile, TimeSource};
 use etcdr_schemas::{ClusterName, Notice, NoticeKind, SnapshotId};
+use etcdr_setup::settings::Settings;
 use futures_util::future::try_join_all;
 use skipped::UnrecognizedFile;
 
 use crate::Error;
 use crate::save::import::TakenAt;
-use crate::setup::settings::Settings;
 
 mod by_name;
 mod choice;
@@ -47,15 +47,15 @@ mod skipped;
 mod stamps;
 
 pub use fetch::{FetchedFile, Fetcher};
-pub(crate) use freshness::{FreshnessCheck, configured_target_age};
-pub(crate) use revision_cache::{FileFetchBudget, MAX_COMPARISON_TOTAL_BYTES};
-pub(crate) use revisions::DataOrder;
+pub use freshness::{FreshnessCheck, configured_target_age};
+pub use revision_cache::{FileFetchBudget, MAX_COMPARISON_TOTAL_BYTES};
+pub use revisions::DataOrder;
 
 /// The maximum number of a cluster's files to examine, starting with the newest.
 pub const MAX_FILES: usize = 10_000;
 /// The number of file headers that are read concurrently. This many recent files are also enough to
 /// find the newest complete one.
-pub(crate) const MAX_RECENT_FILES: usize = 16;
+pub const MAX_RECENT_FILES: usize = 16;
 /// The maximum number of cluster names in a message.
 const MAX_LISTED_CLUSTERS: usize = 20;
 
@@ -181,9 +181,7 @@ impl FileRepository {
 
     /// Returns the clusters, and a note about any other directories that contain objects that could
     /// be backups.
-    pub(crate) async fn clusters_and_notes(
-        &self,
-    ) -> Result<(Vec<ClusterName>, Option<Notice>), Error> {
+    pub async fn clusters_and_notes(&self) -> Result<(Vec<ClusterName>, Option<Notice>), Error> {
         // A directory with only delta snapshots counts as a cluster, although it cannot be
         // restored.
         let mut clusters: BTreeSet<_> = self.delta_snapshot_counts.keys().cloned().collect();
@@ -461,12 +459,12 @@ impl FoundFile {
     }
 
     /// Creates an [`Error::UnusableFile`] for this file.
-    pub(crate) fn unusable_error(&self, state: FileState, reason: String) -> Error {
+    pub fn unusable_error(&self, state: FileState, reason: String) -> Error {
         Error::UnusableFile { name: self.facts.name.clone(), state, reason }
     }
 
     /// Marks the file as unusable for the given reason.
-    pub(crate) fn mark_unusable(&mut self, state: FileState, reason: String) {
+    pub fn mark_unusable(&mut self, state: FileState, reason: String) {
         self.facts.state = state;
         self.facts.reason = Some(reason);
     }

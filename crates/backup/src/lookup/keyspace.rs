@@ -18,11 +18,11 @@ use etcdr_restore_engine::replay::RowSource as _;
 use etcdr_restore_engine::scan::{Changes, Rows};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterId, ClusterName, NoProgress, Progress, ReadAt, Revision, SnapshotId};
+use etcdr_setup::support::at_rest::EncryptionConfig;
+use etcdr_setup::support::file_stamp::FileStamp;
 
 use crate::Error;
 use crate::archive::{Finder, FoundPoint, PointName};
-use crate::support::at_rest::EncryptionConfig;
-use crate::support::file_stamp::FileStamp;
 
 mod absence;
 mod reader;
@@ -30,7 +30,7 @@ mod saved_keys;
 mod search;
 
 pub use reader::Version;
-pub(crate) use reader::{KnownDeletions, Reader, Record, Selected, Summary};
+pub use reader::{KnownDeletions, Reader, Record, Selected, Summary};
 pub use saved_keys::find_saved_encryption_configs;
 pub use search::{KeyMatches, Values, read_labeled_keys, resolve_kinds};
 
@@ -81,7 +81,8 @@ pub struct KeysPosition {
 }
 
 impl KeysPosition {
-    pub(crate) const fn of_snapshot(id: SnapshotId) -> Self {
+    /// Returns the position of a snapshot, which its ID states.
+    pub const fn of_snapshot(id: SnapshotId) -> Self {
         Self { revision: id.revision(), at: id.time(), until: id.time(), is_archived: false }
     }
 }
@@ -97,7 +98,7 @@ struct Origin {
 }
 
 /// A local file or stored snapshot data, with random access.
-pub(crate) struct Database(Arc<dyn ReadAt>);
+pub struct Database(Arc<dyn ReadAt>);
 
 impl ReadAt for Database {
     fn size(&self) -> u64 {
@@ -136,7 +137,8 @@ impl Keyspace {
         Ok(Self { stamp, ..Self::from_file(LocalFile::open(path)?) })
     }
 
-    pub(crate) fn from_file(file: LocalFile) -> Self {
+    /// Reads the keys of a database file that is already open.
+    pub fn from_file(file: LocalFile) -> Self {
         let file = Arc::new(file);
         Self::new(move || Database(file.clone()))
     }
@@ -223,7 +225,7 @@ impl Keyspace {
     }
 
     /// Makes the reads decrypt the values that are encrypted at rest.
-    pub(crate) fn with_encryption(self, encryption: &EncryptionConfig) -> Self {
+    pub fn with_encryption(self, encryption: &EncryptionConfig) -> Self {
         Self { encryption: Arc::new(encryption.clone()), ..self }
     }
 
@@ -233,7 +235,7 @@ impl Keyspace {
     }
 
     /// Limits the memory for the result of each selection.
-    pub(crate) fn with_memory_limit(self, max_bytes: usize) -> Self {
+    pub fn with_memory_limit(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
 
@@ -242,7 +244,7 @@ impl Keyspace {
     }
 
     /// Returns the repository of a stored snapshot or a point in time.
-    pub(crate) fn repository(&self) -> Option<&Repository> {
+    pub fn repository(&self) -> Option<&Repository> {
         Some(&self.origin.as_ref()?.repository)
     }
 
@@ -258,7 +260,7 @@ impl Keyspace {
     }
 
     /// Returns the changes of this keyspace if it only adds archived changes to `earlier`.
-    pub(crate) fn continuation_of(&self, earlier: &Self) -> Option<Continuation> {
+    pub fn continuation_of(&self, earlier: &Self) -> Option<Continuation> {
         let (origin, earlier_origin) = (self.origin.as_ref()?, earlier.origin.as_ref()?);
         let changes = self.archived_changes.clone()?;
         let same_until = earlier.archived_changes.as_ref().map_or(changes.after, |own| own.up_to);
@@ -271,14 +273,14 @@ impl Keyspace {
 
     /// Downloads the snapshot data for a later scan, if the repository has a download cache.
     /// Begins no download after `stop` is set.
-    pub(crate) async fn download_ahead(self, stop: Arc<AtomicBool>) {
+    pub async fn download_ahead(self, stop: Arc<AtomicBool>) {
         if let Some(origin) = self.origin {
             origin.snapshot_data.download_ahead(&stop).await;
         }
     }
 
     /// Opens the MVCC records, for code that needs the history of the keys. This function blocks.
-    pub(crate) fn open_mvcc_records(&self) -> etcdr_restore_engine::Result<Rows<Database>> {
+    pub fn open_mvcc_records(&self) -> etcdr_restore_engine::Result<Rows<Database>> {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let workers = cores.min(MAX_READER_THREADS);
         let rows = Rows::open((self.open_database)(), self.archived_changes.clone(), workers)?;

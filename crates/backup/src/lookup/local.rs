@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::layout::DATABASE;
 use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::data_dir;
@@ -14,17 +15,18 @@ use tokio::task::spawn_blocking;
 
 use crate::Error;
 use crate::archive::MakeFile;
-use crate::platform::layout::DATABASE;
 
 /// A database file that supports random access: either the original or a temporary unpacked copy.
-pub(crate) enum PlainDatabaseFile {
+pub enum PlainDatabaseFile {
+    /// The file itself, which is neither compressed nor encrypted.
     Original(PathBuf),
+    /// A temporary copy, which is deleted when this is dropped.
     Unpacked(Box<OutFile>),
 }
 
 impl PlainDatabaseFile {
     /// Decompresses and decrypts `path` into a temporary file, unless it is already a plain file.
-    pub(crate) async fn open(
+    pub async fn open(
         path: &Path,
         identities: &Identities,
         new_file: &MakeFile<'_>,
@@ -45,7 +47,7 @@ impl PlainDatabaseFile {
     }
 
     /// Returns a path that is valid as long as this value exists.
-    pub(crate) fn path(&self) -> PathBuf {
+    pub fn path(&self) -> PathBuf {
         match self {
             Self::Original(path) => path.clone(),
             Self::Unpacked(file) => file.current_path(),
@@ -56,7 +58,7 @@ impl PlainDatabaseFile {
 /// Returns the database path if `path` is a data directory, and `path` itself otherwise.
 ///
 /// Fails if etcd is running on the directory, because the database could change while it is read.
-pub(crate) fn database_path(path: PathBuf) -> Result<PathBuf, Error> {
+pub fn database_path(path: PathBuf) -> Result<PathBuf, Error> {
     if !path.is_dir() {
         return Ok(path);
     }
@@ -69,7 +71,7 @@ pub(crate) fn database_path(path: PathBuf) -> Result<PathBuf, Error> {
 /// Returns the `snapshot.db` in `directory`, unless a member there has v3 data of its own.
 /// Kubespray saves that file beside the output of `etcdctl backup`, which looks like a data
 /// directory.
-pub(crate) fn snapshot_in_backup_directory(directory: &Path) -> Option<PathBuf> {
+pub fn snapshot_in_backup_directory(directory: &Path) -> Option<PathBuf> {
     let snapshot = Some(directory.join("snapshot.db")).filter(|path| path.is_file())?;
     // The file is no substitute for a damaged member, whose WAL may have later writes.
     let has_member =
@@ -81,7 +83,7 @@ pub(crate) fn snapshot_in_backup_directory(directory: &Path) -> Option<PathBuf> 
 /// database.
 ///
 /// `path` is a data directory or any file. A file without an adjacent WAL produces no warnings.
-pub(crate) fn wal_notices(path: &Path) -> Vec<Notice> {
+pub fn wal_notices(path: &Path) -> Vec<Notice> {
     let database = if path.is_dir() { path.join(DATABASE) } else { path.to_owned() };
     let member = database.ancestors().nth(2).filter(|_| database.ends_with("snap/db"));
     let Some(member) = member.filter(|member| path.is_dir() || member.join("wal").exists()) else {

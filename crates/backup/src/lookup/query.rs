@@ -5,6 +5,8 @@ use etcdr_repository::{Listing, Repository, SnapshotName};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{ClusterId, Diagnose, ExitCode, Notice, NoticeKind, SnapshotId};
+use etcdr_setup::support::alternative::{Alternative, PinnedPoint};
+use etcdr_setup::trust::memory::Missing;
 
 use super::checked::Lookup;
 use super::depth::{BuildOptions, Depth, Locate, Prepared};
@@ -14,8 +16,6 @@ use crate::archive::{
     BuiltPoint, Finder, FoundPoint, PointName, Position, SearchScope, Seen, decryptable_copy,
 };
 use crate::lookup::anomalies::{self, SnapshotAnomaly};
-use crate::setup::trust::memory::Missing;
-use crate::support::alternative::{Alternative, PinnedPoint};
 
 /// A snapshot name to resolve, with the options for searching the change archive.
 #[derive(Debug, Clone, Copy)]
@@ -44,7 +44,7 @@ pub struct StoredSnapshot {
     /// The repository listing in which the snapshot was found.
     pub listing: Listing,
     /// The manifest that the lookup has checked, if it could be read.
-    pub(crate) manifest: Option<Box<Manifest>>,
+    pub manifest: Option<Box<Manifest>>,
 }
 
 impl StoredSnapshot {
@@ -77,7 +77,7 @@ impl<'a> Query<'a> {
 
     /// Restricts the search to the change archive of the given etcd cluster.
     #[must_use]
-    pub(crate) const fn in_archive_of(self, cluster_id: ClusterId) -> Self {
+    pub const fn in_archive_of(self, cluster_id: ClusterId) -> Self {
         Self { cluster_id: Some(cluster_id), ..self }
     }
 
@@ -140,12 +140,12 @@ impl<'a> Query<'a> {
     }
 
     /// Returns the reason why a found key does not verify the data of this name, if it does not.
-    pub(crate) async fn find_unverified(&self, finder: &Finder<'_>) -> Option<Unverified> {
+    pub async fn find_unverified(&self, finder: &Finder<'_>) -> Option<Unverified> {
         self.look_up(finder, Locate).await.unverified().cloned()
     }
 
     /// Returns what the name means among the data that the found keys verify.
-    pub(crate) async fn find_signed(&self, finder: &Finder<'_>) -> Option<PinnedPoint> {
+    pub async fn find_signed(&self, finder: &Finder<'_>) -> Option<PinnedPoint> {
         let verifying = finder.repository.verifying(finder.cluster).await?;
         self.find_point_in(&verifying.repository, finder).await
     }
@@ -253,7 +253,7 @@ impl<'a> Query<'a> {
     }
 
     /// Finds the snapshot `id`, and appends the warnings about it to `notices`.
-    pub(crate) async fn find_snapshot(
+    pub async fn find_snapshot(
         id: SnapshotId,
         finder: &Finder<'_>,
         notices: &mut Vec<Notice>,
@@ -342,7 +342,7 @@ pub async fn find_snapshot(
 }
 
 /// Returns the warnings about the snapshot that a point in time is built from.
-pub(crate) async fn base_snapshot_warnings(
+pub async fn base_snapshot_warnings(
     finder: &Finder<'_>,
     point: &FoundPoint,
 ) -> Result<Vec<Notice>, Error> {

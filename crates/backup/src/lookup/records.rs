@@ -21,7 +21,7 @@ mod samples;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use samples::{KeySample, KeySampler, compare_with_cluster};
+pub use samples::{KeySample, KeySampler, compare_with_cluster};
 
 /// The maximum number of records in a [`RecordSummary`], which then uses 24 MiB.
 const MAX_RECORDS: usize = 1 << 20;
@@ -37,11 +37,11 @@ const MAX_KEY_BYTES: usize = 256;
 
 /// The result of comparing the records that two states have at the same revisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct RecordEvidence {
+pub struct RecordEvidence {
     /// The last revision before `conflict` at which both states have the same record.
-    pub(crate) matched: Option<Revision>,
+    pub matched: Option<Revision>,
     /// The first revision at which the states differ in a way that compaction cannot explain.
-    pub(crate) conflict: Option<Revision>,
+    pub conflict: Option<Revision>,
 }
 
 impl RecordEvidence {
@@ -60,7 +60,7 @@ impl RecordEvidence {
     }
 
     /// Relates two states by their counters and by this evidence, which replaces their own ranges.
-    pub(crate) fn relate(self, earlier: &State, later: &State) -> RelationVerdict {
+    pub fn relate(self, earlier: &State, later: &State) -> RelationVerdict {
         let common = earlier.revision.min(later.revision);
         let matched = self.matched.map(|matched| matched.min(common));
         let conflict_start = Revision(matched.map_or(1, |matched| matched.0.saturating_add(1)));
@@ -91,7 +91,7 @@ struct RecordChecksums {
 }
 
 /// The parts of one MVCC record that a [`RecordSummary`] needs.
-pub(crate) struct Record {
+pub struct Record {
     checksums: RecordChecksums,
     key_hash: u64,
     is_client_write: bool,
@@ -103,7 +103,8 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub(crate) fn new(row: RowKey, record: &KeyValue<'_>) -> Self {
+    /// Summarizes the MVCC record with the key `row`.
+    pub fn new(row: RowKey, record: &KeyValue<'_>) -> Self {
         let value = crc32c::crc32c(record.value);
         let mut hasher = DefaultHasher::new();
         hasher.write(record.key);
@@ -122,7 +123,7 @@ impl Record {
 
 /// A summary of a database's records, of bounded size.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct RecordSummary {
+pub struct RecordSummary {
     /// The records in revision order. Those up to `incomplete_until` are thinned out.
     records: Vec<RecordChecksums>,
     incomplete_until: Option<Revision>,
@@ -135,14 +136,14 @@ pub(crate) struct RecordSummary {
     live_keys: HashSet<u64>,
     sampler: KeySampler,
     /// The revision of the newest record that a new Kubernetes control plane does not write.
-    pub(crate) last_client_write: Option<Revision>,
+    pub last_client_write: Option<Revision>,
     /// The key of the newest record, unless it is too long.
-    pub(crate) last_key: Option<Vec<u8>>,
+    pub last_key: Option<Vec<u8>>,
 }
 
 impl RecordSummary {
     /// Reads every record of a backup or a database file.
-    pub(crate) async fn read(source: Keyspace) -> Result<Self, Error> {
+    pub async fn read(source: Keyspace) -> Result<Self, Error> {
         spawn_blocking(move || {
             let mut summary = Self::default();
             let choose = |row, record: &KeyValue<'_>| {
@@ -157,7 +158,7 @@ impl RecordSummary {
     }
 
     /// Adds the next record in revision order.
-    pub(crate) fn add(&mut self, record: Record) {
+    pub fn add(&mut self, record: Record) {
         let revision = record.checksums.position.0;
         let before = self.last_revision();
         let follows_bump = revision.0.saturating_sub(before.0) >= MIN_BUMP_WITHOUT_RECORD;
@@ -206,18 +207,18 @@ impl RecordSummary {
     }
 
     /// Returns the revision of the newest record.
-    pub(crate) fn last_revision(&self) -> Revision {
+    pub fn last_revision(&self) -> Revision {
         self.records.last().map_or(Revision::FIRST, |record| record.position.0)
     }
 
     /// Returns the number of live keys, or `None` if there are too many to count.
-    pub(crate) fn key_count(&self) -> Option<usize> {
+    pub fn key_count(&self) -> Option<usize> {
         Some(self.live_keys.len()).filter(|count| *count <= MAX_COUNTED_KEYS)
     }
 
     /// Returns the number of revisions that were written after `shared`. A raised revision is not a
     /// write.
-    pub(crate) fn changes_after(&self, shared: Revision) -> u64 {
+    pub fn changes_after(&self, shared: Revision) -> u64 {
         let distance = |from: Revision, to: Revision| to.0.saturating_sub(from.0).max(0);
         let raised =
             self.bumps.iter().map(|(before, raised)| distance(shared.max(*before), *raised));
@@ -226,14 +227,14 @@ impl RecordSummary {
     }
 
     /// Returns the state of the database, given its counters.
-    pub(crate) fn state(&self, mut counters: State) -> State {
+    pub fn state(&self, mut counters: State) -> State {
         counters.fingerprint.last_bump = self.last_bump_record;
         counters
     }
 
     /// Compares the records that both databases have. Records never change, so a difference at one
     /// position is a conflict however the databases were compacted.
-    pub(crate) fn compare(&self, other: &Self) -> RecordEvidence {
+    pub fn compare(&self, other: &Self) -> RecordEvidence {
         let mut evidence = RecordEvidence::default();
         for record in &self.records {
             let found = other.records.binary_search_by_key(&record.position, |it| it.position);
@@ -252,7 +253,7 @@ impl RecordSummary {
     }
 
     /// Returns the last revision that two databases are known to share, given their comparison.
-    pub(crate) fn shared_until(&self, other: &Self, evidence: RecordEvidence) -> Option<Revision> {
+    pub fn shared_until(&self, other: &Self, evidence: RecordEvidence) -> Option<Revision> {
         // A restore compacts its source, whose last record still shows how far the source went.
         let matched = evidence.matched?;
         let bumps = self.bumps.iter().chain(&other.bumps).filter(|(_, raised)| *raised > matched);

@@ -4,12 +4,12 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{Candidate, Identities, RecentSnapshots, Repository, SnapshotName};
 use etcdr_schemas::{ClusterId, ClusterName, Notice, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::settings::secondaries::{query_secondaries, unreachable_notice};
 
 use crate::Error;
 use crate::archive::Finder;
 use crate::lookup::{Query, Stored};
-use crate::setup::settings::Settings;
-use crate::setup::settings::secondaries::{query_secondaries, unreachable_notice};
 
 /// A secondary repository that contains a requested recovery point.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +68,7 @@ pub async fn replicas_containing(
     let cluster = &settings.config.cluster;
     let replies = query_secondaries(settings, |repository| async move {
         let listed = repository.list(cluster).await?.ids;
-        Ok(ids.iter().filter(|id| listed.contains(id)).copied().collect::<Vec<_>>())
+        Ok::<_, Error>(ids.iter().filter(|id| listed.contains(id)).copied().collect::<Vec<_>>())
     });
     let responses = replies.await.into_iter().filter_map(|(name, ids)| Some((name, ids.ok()?)));
     responses.filter(|(_, ids)| !ids.is_empty()).collect()
@@ -96,7 +96,7 @@ pub async fn snapshots(
         let listing = repository.list(cluster).await?;
         let recent = RecentSnapshots::new(&repository, cluster, &listing, now);
         let newest = newest_restorable_snapshot(&repository, &recent, None).await?;
-        Ok((listing.ids, newest))
+        Ok::<_, Error>((listing.ids, newest))
     });
 
     let mut listings = Vec::new();

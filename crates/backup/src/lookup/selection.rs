@@ -8,15 +8,16 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Candidate, Identities, Repository, SnapshotName, newest};
 use etcdr_schemas::lineage::{BreakKind, State, relate};
 use etcdr_schemas::{ClusterId, ClusterName, Message, Notice, NoticeKind, Revision, message};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::settings::secondaries::{self, query_secondaries};
+use etcdr_setup::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
+use etcdr_setup::support::skipped::SkippedData;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_setup::{Error as SetupError, OperationError as _};
 
 use super::{LeftBehind, Locate, Query};
 use crate::Error;
 use crate::archive::{Finder, FoundPoint, Position, Seen, add_local_state, add_spools};
-use crate::setup::settings::Settings;
-use crate::setup::settings::secondaries::{self, query_secondaries};
-use crate::setup::trust::memory::Memory;
-use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
-use crate::support::skipped::SkippedData;
 
 /// The repository to read a name from.
 #[derive(Debug, Clone)]
@@ -90,7 +91,7 @@ struct RepositoryChoice<'a> {
 }
 
 /// Probes all configured repositories and selects one. Also returns the newer data outside it.
-pub(crate) async fn select_repository(
+pub async fn select_repository(
     settings: &Settings,
     query: Query<'_>,
     now: DateTime<Utc>,
@@ -402,7 +403,9 @@ impl RecoveryPointLookup<'_> {
             }
             (Err(error), _) if error.is_unknown_name() => PrimaryLookupResult::NoMatchingSnapshot,
             (Err(Error::NotCovered { .. }), _) => PrimaryLookupResult::NotInChangeArchive,
-            (Err(Error::Repository(error)), _) if error.store_fault().is_some() => {
+            (Err(Error::Setup(SetupError::Repository(error))), _)
+                if error.store_fault().is_some() =>
+            {
                 if seen.skipped.is_empty() {
                     let name = settings.config.repository.display_name();
                     seen.skipped

@@ -10,10 +10,10 @@ use etcdr_repository::{
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::SegmentHeader;
 use etcdr_schemas::{ClusterName, Notice, NoticeKind};
+use etcdr_setup::support::alternative::PinnedPoint;
 use futures_util::TryStreamExt as _;
 
 use crate::archive::{FoundPoint, Position};
-use crate::support::alternative::PinnedPoint;
 
 /// The value of `--public-key` that overrides a configured key with no key.
 pub const NO_PUBLIC_KEY: &str = "none";
@@ -43,7 +43,7 @@ impl Unverified {
 
     /// Returns `true` if only a pinned name may restore the data, and not `name`. A time before
     /// the first signed backup has no other meaning.
-    pub(crate) const fn prevents(&self, name: &SnapshotName) -> bool {
+    pub const fn prevents(&self, name: &SnapshotName) -> bool {
         name.is_now() || name.is_latest() || name.time().is_some() && self.signed.is_some()
     }
 }

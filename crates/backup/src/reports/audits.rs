@@ -29,29 +29,32 @@ const MANIFEST_DAMAGED_CODE: &str = "manifest.damaged";
 
 /// The results of earlier audits.
 #[derive(Debug, Default)]
-pub(crate) struct EarlierAudits {
+pub struct EarlierAudits {
     /// The time at which each snapshot last passed an audit at level `object` or deeper.
-    pub(crate) last_verified_at: BTreeMap<SnapshotId, DateTime<Utc>>,
+    pub last_verified_at: BTreeMap<SnapshotId, DateTime<Utc>>,
     /// The newest result with which each snapshot passed, for each of those levels.
     passed_results: BTreeMap<(SnapshotId, Level), AuditResult>,
     /// The time at which each snapshot was last found corrupt.
     last_found_corrupt_at: BTreeMap<SnapshotId, DateTime<Utc>>,
     /// The report of the newest audit that the query may resume, if it is unfinished.
-    pub(crate) resumable_report: Option<AuditReport>,
+    pub resumable_report: Option<AuditReport>,
     /// The newest results for the change archive at each level.
-    pub(crate) archive_passes: BTreeMap<Level, EarlierPass>,
+    pub archive_passes: BTreeMap<Level, EarlierPass>,
     /// The keys of the segments that a recent audit found damaged, at any level.
-    pub(crate) damaged_segments: BTreeSet<String>,
+    pub damaged_segments: BTreeSet<String>,
     /// The reports that are corrupt or lack a valid signature.
-    pub(crate) invalid_reports: Vec<(AuditReportName, ReportReadError)>,
+    pub invalid_reports: Vec<(AuditReportName, ReportReadError)>,
 }
 
 /// The archive section of the last report at one level, with that report's findings.
 #[derive(Debug)]
-pub(crate) struct EarlierPass {
-    pub(crate) archive: ArchiveAudit,
-    pub(crate) findings: Vec<Finding>,
-    pub(crate) started_at: DateTime<Utc>,
+pub struct EarlierPass {
+    /// The result for the change archive.
+    pub archive: ArchiveAudit,
+    /// The findings about the change archive.
+    pub findings: Vec<Finding>,
+    /// The time at which that audit began.
+    pub started_at: DateTime<Utc>,
 }
 
 /// Returns the result of the last audit of each snapshot: either verified at level `object` or
@@ -81,7 +84,7 @@ pub async fn read_snapshot_results(
 ///
 /// # Errors
 /// Fails if the storage backend fails.
-pub(crate) async fn read(
+pub async fn read(
     repository: &Repository,
     cluster: &ClusterName,
     names: impl Iterator<Item = AuditReportName>,
@@ -156,19 +159,19 @@ fn is_saved_after(id: &SnapshotId, audit: AuditId, now: DateTime<Utc>) -> bool {
 
 /// The information to look for in earlier audit reports.
 #[derive(Clone, Copy)]
-pub(crate) struct EarlierAuditsQuery<'a> {
+pub struct EarlierAuditsQuery<'a> {
     /// The snapshots whose last verification is needed.
-    pub(crate) snapshot_ids: &'a [SnapshotId],
+    pub snapshot_ids: &'a [SnapshotId],
     /// The test that an audit's settings must pass to be resumed, or `None` to resume no audit.
-    pub(crate) may_resume: Option<&'a (dyn Fn(&AuditSettings) -> bool + Sync)>,
+    pub may_resume: Option<&'a (dyn Fn(&AuditSettings) -> bool + Sync)>,
     /// The current time. Later timestamps in reports are clamped to it.
-    pub(crate) now: DateTime<Utc>,
+    pub now: DateTime<Utc>,
 }
 
 impl EarlierAudits {
     /// Returns the newest result with which a snapshot passed at `level`, unless the snapshot has
     /// been found corrupt since.
-    pub(crate) fn passed_result(&self, id: SnapshotId, level: Level) -> Option<&AuditResult> {
+    pub fn passed_result(&self, id: SnapshotId, level: Level) -> Option<&AuditResult> {
         let result = self.passed_results.get(&(id, level))?;
         if self.last_found_corrupt_at.get(&id).is_some_and(|at| *at >= result.at) {
             return None;
@@ -188,7 +191,7 @@ impl EarlierAudits {
     }
 
     /// Returns the result of the last audit that checked each snapshot.
-    pub(crate) fn verification_statuses(&self) -> BTreeMap<SnapshotId, VerificationStatus> {
+    pub fn verification_statuses(&self) -> BTreeMap<SnapshotId, VerificationStatus> {
         let good = self.last_verified_at.keys().map(|id| (*id, VerificationStatus::Audited));
         let damaged = self.last_found_corrupt_at.iter().filter(|(id, damaged_at)| {
             // If both results have the same time, treat the snapshot as corrupt.

@@ -4,11 +4,11 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, PublicKey, Repository, Work, newest};
 use etcdr_schemas::report::{DoubtfulReport, DrillHistory, DrillReport, DrillVerdict};
 use etcdr_schemas::{ClusterName, DrillId, Notice, NoticeKind};
+use etcdr_setup::settings::Settings;
 use futures_util::StreamExt as _;
 
 use crate::Error;
 use crate::reports::{self, PersistedReport, ReportLocation, ReportReadError, notify};
-use crate::setup::settings::Settings;
 
 /// The maximum number of drill reports shown on a page or in a list.
 pub const MAX_REPORTS: usize = 60;

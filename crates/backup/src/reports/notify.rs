@@ -3,9 +3,8 @@
 
 use bytes::Bytes;
 use etcdr_schemas::report::{DrillEvent, DrillNotice, DrillReport, DrillVerdict, Named as _};
-
-use crate::setup::settings::Settings;
-use crate::support::webhook;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::webhook;
 
 /// Returns the event to send for `verdict`, given the last verdict that was sent.
 ///
@@ -45,7 +44,7 @@ fn build_drill_notification(event: DrillEvent, report: &DrillReport) -> DrillNot
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error(transparent)]
-    Settings(#[from] crate::Error),
+    Settings(#[from] etcdr_setup::Error),
     #[error(transparent)]
     Json(#[from] serde_json::Error),
     #[error(transparent)]

@@ -9,12 +9,12 @@ use etcdr_schemas::report::{
     DrillReport, ReportSignature, SignatureState,
 };
 use etcdr_schemas::{ClusterName, Diagnose as _, DrillId};
+use etcdr_setup::settings::Settings;
 use futures_util::TryStreamExt as _;
 
 use crate::Error;
 use crate::reports::drills::{self, DATED_IN_FUTURE, ListedDrill};
 use crate::reports::{self, PersistedReport, ReportReadError, upkeep};
-use crate::setup::settings::Settings;
 
 mod protection;
 mod results;

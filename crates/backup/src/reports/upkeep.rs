@@ -19,10 +19,10 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, DrillId, Message, Notice, NoticeKind, Subcommand, message};
+use etcdr_setup::settings::Settings;
 
 use crate::Error;
 use crate::reports::{self, ReportReadError, drills};
-use crate::setup::settings::Settings;
 
 /// The time without a prune or an audit after which it counts as stopped. It allows for a weekly
 /// schedule. The example alert rules use the same limit.
@@ -84,7 +84,7 @@ impl UpkeepReader {
 
 /// Reads the record of the last prune. A record from the future is ignored, because it would hide a
 /// stopped prune until that date.
-pub(crate) async fn read_last_prune(
+pub async fn read_last_prune(
     repository: &Repository,
     cluster: &ClusterName,
     now: DateTime<Utc>,
@@ -93,7 +93,7 @@ pub(crate) async fn read_last_prune(
 }
 
 /// Summarizes an audit. An audit that used up its budget did all that it was asked to do.
-pub(crate) fn summarize_audit(report: &AuditReport) -> UpkeepRun {
+pub fn summarize_audit(report: &AuditReport) -> UpkeepRun {
     let outcome = match (report.verdict, report.state) {
         (AuditVerdict::Damaged, _) => UpkeepOutcome::Damaged,
         (_, AuditState::Running | AuditState::Interrupted) => UpkeepOutcome::Incomplete,
@@ -105,7 +105,8 @@ pub(crate) fn summarize_audit(report: &AuditReport) -> UpkeepRun {
     run
 }
 
-pub(crate) const fn summarize_drill(report: &DrillReport) -> UpkeepRun {
+/// Returns the time and the outcome of a drill, as the list of upkeep tasks shows them.
+pub const fn summarize_drill(report: &DrillReport) -> UpkeepRun {
     let outcome = match report.verdict {
         DrillVerdict::Proven => UpkeepOutcome::Ok,
         DrillVerdict::ProvenWithWarnings => UpkeepOutcome::Warnings,
@@ -244,7 +245,7 @@ pub fn notes(upkeep: &Upkeep, settings: &Settings, now: DateTime<Utc>) -> Vec<No
 }
 
 /// Like [`notes`] for one task of many clusters, with one note for all that have the same lapse.
-pub(crate) fn notes_for_clusters(
+pub fn notes_for_clusters(
     task: UpkeepTask,
     last_runs: impl Iterator<Item = Option<UpkeepRun>>,
     settings: &Settings,

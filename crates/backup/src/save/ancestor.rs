@@ -14,22 +14,23 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::{Client, ConnectOptions, Metrics, Status};
+use etcdr_platform::Error as PlatformError;
 use etcdr_repository::{Activity, Listing, RecentSnapshots, Repository};
 use etcdr_schemas::file_watch::Access;
 use etcdr_schemas::{
     ClusterId, ClusterName, Message, Notice, NoticeKind, RaftIndex, Revision, SnapshotId,
     Subcommand, message,
 };
+use etcdr_setup::settings::Settings;
+use etcdr_setup::state::{access_file, read_json, write_json};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use watch::{POLL_INTERVAL, UploadWatch};
 
 use crate::Error;
-use crate::setup::settings::Settings;
-use crate::setup::state::{access_file, read_json, write_json};
 
 /// The guide to which messages about a restored copy lead.
-pub(crate) const REHEARSAL_GUIDE: &str = "docs/how-to/rehearse.md";
+pub const REHEARSAL_GUIDE: &str = "docs/how-to/rehearse.md";
 
 /// The file in the local state that keeps a wait across restarts.
 const STATE_FILE: &str = "ancestor.json";
@@ -220,7 +221,7 @@ impl AncestorCheck {
                 Ok(None)
             }
             // The file exists only if an ancestor was found, and only an operator ends that wait.
-            Err(error @ Error::HostFile { .. }) => Err(error),
+            Err(error @ Error::Platform(PlatformError::HostFile { .. })) => Err(error),
             // Even a denial can be brief, as while a change of permissions spreads.
             Err(error) if self.failures.record(copy) < RETRY_TIMEOUT => Err(error),
             Err(error) => Ok(Some(unchecked_warning(&error))),
@@ -228,7 +229,7 @@ impl AncestorCheck {
     }
 
     /// Like [`Self::find_at`], but reads only this host's record of a wait.
-    pub(crate) async fn recall_at(
+    pub async fn recall_at(
         &self,
         member: &ConnectOptions,
     ) -> Result<Option<LivingAncestor>, Error> {
@@ -237,7 +238,7 @@ impl AncestorCheck {
     }
 
     /// Connects to a member, and returns the living ancestor of its cluster.
-    pub(crate) async fn find_at(
+    pub async fn find_at(
         &self,
         repository: &Repository,
         member: &ConnectOptions,
@@ -344,8 +345,9 @@ impl AncestorCheck {
     /// unknown may be the recorded copy.
     fn recall(&self, copy: Option<ClusterId>) -> Result<Option<LivingAncestor>, Error> {
         let Some(path) = &self.state_file else { return Ok(None) };
-        let earlier = read_json::<LivingAncestor>(path)
-            .map_err(|source| Error::HostFile { path: path.clone(), source })?;
+        let earlier = read_json::<LivingAncestor>(path).map_err(|source| {
+            Error::Platform(PlatformError::HostFile { path: path.clone(), source })
+        })?;
         Ok(earlier
             .filter(|it| copy.is_none_or(|copy| it.copy == copy) && it.cluster == self.cluster))
     }
@@ -412,6 +414,7 @@ async fn has_snapshot(
 #[cfg(test)]
 mod tests {
     use chrono::TimeDelta;
+    use etcdr_setup::Error as SetupError;
 
     use super::*;
 
@@ -421,9 +424,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn failing_check_holds_back_automatic_saves_for_five_minutes() {
-        let failed = || Err(Error::NoResponse);
+        let failed = || Err(Error::Setup(SetupError::NoResponse));
         let source = std::io::ErrorKind::PermissionDenied.into();
-        let unreadable_record = Err(Error::HostFile { path: STATE_FILE.into(), source });
+        let unreadable_record =
+            Err(Error::Platform(PlatformError::HostFile { path: STATE_FILE.into(), source }));
         // The seconds since the last attempt, the etcd cluster, the result and the decision.
         let attempts = [
             (0, 1, failed(), "fail"),
@@ -485,6 +489,6 @@ mod tests {
         assert_eq!(check.recall(None).unwrap(), None);
 
         std::fs::create_dir(path).unwrap();
-        assert!(matches!(check.recall(None), Err(Error::HostFile { .. })));
+        assert!(matches!(check.recall(None), Err(Error::Platform(PlatformError::HostFile { .. }))));
     }
 }

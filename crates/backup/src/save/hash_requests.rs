@@ -18,6 +18,7 @@ use std::time::Duration;
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, HashKvReply, Metrics};
 use etcdr_schemas::manifest::ComputedHashes;
 use etcdr_schemas::{Behavior, MemberId, Revision};
+use etcdr_setup::support::response_timeout::response_timeout;
 use tokio::time::{Instant, sleep};
 
 use super::agreement::{HashResponse, MemberHash, MissingHashReason};
@@ -27,7 +28,6 @@ use super::query::{
     run_optional_query_within,
 };
 use super::source::SourceMember;
-use crate::support::response_timeout::response_timeout;
 
 /// A reachable member whose hash may be requested.
 pub(crate) struct MemberToHash<'a> {

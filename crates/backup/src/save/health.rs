@@ -8,6 +8,7 @@ use std::time::Duration;
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, Status};
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::{MemberId, Notice, NoticeKind, Quorum, Revision};
+use etcdr_setup::support::response_timeout::response_timeout;
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
@@ -16,20 +17,19 @@ use super::query::{ETCD_QUERY_TIMEOUT, FailedQuery, OptionalEtcdQuery, run_optio
 use super::quorum::{self, ReadOutcome, VoterResponses};
 use super::source::SourceMember;
 use super::v2_store;
-use crate::support::response_timeout::response_timeout;
 
 /// The maximum number of client URLs to try for each member.
-pub(crate) const MAX_CLIENT_URLS: usize = 8;
+pub const MAX_CLIENT_URLS: usize = 8;
 
 /// The maximum number of members to query. etcd recommends at most seven members.
 const MAX_QUERIED_MEMBERS: usize = 32;
 
 /// The state of the cluster immediately before a snapshot.
-pub(crate) struct ClusterHealth {
+pub struct ClusterHealth {
     /// The cluster's members, or an empty list if the query failed.
-    pub(crate) members: Vec<Member>,
+    pub members: Vec<Member>,
     /// The active alarms.
-    pub(crate) alarms: Vec<Alarm>,
+    pub alarms: Vec<Alarm>,
     /// The highest revision that the cluster is known to have reached.
     pub(crate) revision: Revision,
     /// The quorum status, or `None` if it could not be determined.
@@ -37,7 +37,7 @@ pub(crate) struct ClusterHealth {
     /// The members that responded, excluding the source member.
     pub(crate) other_members: Vec<ReachableMember>,
     /// The queries that failed.
-    pub(crate) failed_queries: Vec<FailedQuery>,
+    pub failed_queries: Vec<FailedQuery>,
     /// Whether the source member did not respond to any query, not even with a rejection.
     pub(crate) is_source_unresponsive: bool,
     /// Whether the source member has keys in etcd's v2 store.
@@ -47,15 +47,18 @@ pub(crate) struct ClusterHealth {
 }
 
 /// A member that reported its status, with the connection to that member.
-pub(crate) struct ReachableMember {
-    pub(crate) client: Client,
-    pub(crate) options: ConnectOptions,
-    pub(crate) status: Status,
+pub struct ReachableMember {
+    /// The open connection.
+    pub client: Client,
+    /// The options with which the connection was made, including the URL that responded.
+    pub options: ConnectOptions,
+    /// The member's response.
+    pub status: Status,
 }
 
 impl ClusterHealth {
     /// Returns the quorum status if the cluster is known to have lost quorum.
-    pub(crate) fn lost_quorum(&self) -> Option<Quorum> {
+    pub fn lost_quorum(&self) -> Option<Quorum> {
         self.quorum.filter(|quorum| !quorum.held)
     }
 
@@ -91,7 +94,7 @@ impl ClusterHealth {
 ///
 /// The source member serves the linearizable read only after it has applied all earlier writes. A
 /// snapshot stream that is opened afterwards therefore contains at least that revision.
-pub(crate) async fn query_health(source: &SourceMember) -> ClusterHealth {
+pub async fn query_health(source: &SourceMember) -> ClusterHealth {
     let mut failures: Vec<FailedQuery> =
         source.status.as_ref().err().cloned().into_iter().collect();
     let (revision, alarms, members, v2_keys) = tokio::join!(
@@ -287,7 +290,7 @@ pub async fn connect_to_member(
 }
 
 /// Queries the status of whichever member responds at the endpoint of `options`.
-pub(crate) async fn probe_endpoint(options: ConnectOptions) -> Result<ReachableMember, NodeError> {
+pub async fn probe_endpoint(options: ConnectOptions) -> Result<ReachableMember, NodeError> {
     let client = Client::connect(&options).await?;
     let status = client.status().await?;
     Ok(ReachableMember { client, options, status })
@@ -295,7 +298,7 @@ pub(crate) async fn probe_endpoint(options: ConnectOptions) -> Result<ReachableM
 
 /// Queries a member's status at all of its client URLs at once, because some may be unroutable from
 /// this host, and a loopback URL may lead to another member.
-pub(crate) async fn probe_member(
+pub async fn probe_member(
     member: &Member,
     options: &ConnectOptions,
     time_limit: Duration,

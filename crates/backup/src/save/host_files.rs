@@ -3,20 +3,19 @@
 //! Host files are the certificates, keys and static pod manifests that a replacement host needs in
 //! addition to etcd's data.
 
+use etcdr_platform::accounts::to_archive;
+use etcdr_platform::agent_config;
+use etcdr_platform::collection::{FileSelection, collect, host_name};
 use etcdr_repository::{Recipients, Repository};
 use etcdr_schemas::manifest::FilesArchive;
 use etcdr_schemas::{ClusterName, Message, Notice, NoticeKind, SnapshotId, message};
 use tokio::task::spawn_blocking;
 
-use crate::platform::accounts::to_archive;
-use crate::platform::agent_config;
-use crate::platform::collection::{FileSelection, collect, host_name};
-
 pub mod coverage;
-pub(crate) mod needs;
+pub mod needs;
 
 /// Returns the warning that host files are not saved to an unencrypted repository.
-pub(crate) fn unencrypted_warning() -> Notice {
+pub fn unencrypted_warning() -> Notice {
     NoticeKind::FilesUnencrypted.with(message![
         Message::code("files"),
         " is set, but host files are not saved, because they contain the cluster's private keys, \

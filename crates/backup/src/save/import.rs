@@ -14,13 +14,14 @@ use etcdr_schemas::manifest::{self, Image, ImageKind, Manifest, Source};
 use etcdr_schemas::{
     ClusterId, ClusterName, Notice, NoticeKind, Progress, SnapshotId, Subcommand, message,
 };
+use etcdr_setup::Clock;
 use futures_util::stream;
 use tokio::sync::mpsc;
 
 use super::Stages;
+use crate::Error;
 use crate::save::SaveOutcome;
 use crate::save::ingest::{self, SnapshotUploadTarget, UploadedSnapshot};
-use crate::{Clock, Error};
 
 /// The parameters of [`import`].
 pub struct ImportRequest {
@@ -152,7 +153,7 @@ pub async fn import(
 
 /// Builds a manifest for an imported file, containing only the information found in the file
 /// itself.
-pub(crate) fn build_manifest(
+pub fn build_manifest(
     id: SnapshotId,
     cluster: ClusterName,
     label: String,

@@ -15,6 +15,7 @@ use etcdr_restore_engine::lineage::Measured;
 use etcdr_restore_engine::schema::UntestedData;
 use etcdr_restore_engine::stream::{ScannedSnapshot, SnapshotScanner};
 use etcdr_schemas::{ClusterName, Progress, Sha256State, SnapshotId};
+use etcdr_setup::Error as SetupError;
 use futures_util::{Stream, StreamExt as _, pin_mut};
 use tokio::time::Instant;
 
@@ -203,9 +204,9 @@ impl Tap for UploadScanner {
 fn unwrap_scanner_error(error: RepositoryError) -> Error {
     match error {
         RepositoryError::Tap(cause) => match cause.downcast::<EngineError>() {
-            Ok(engine_error) => Error::Engine(*engine_error),
-            Err(other) => Error::Repository(RepositoryError::Tap(other)),
+            Ok(engine_error) => Error::Setup(SetupError::Engine(*engine_error)),
+            Err(other) => Error::Setup(SetupError::Repository(RepositoryError::Tap(other))),
         },
-        other => Error::Repository(other),
+        other => Error::Setup(SetupError::Repository(other)),
     }
 }

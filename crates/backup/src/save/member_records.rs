@@ -17,11 +17,11 @@ use etcdr_restore_engine::segment::{Encoder, deletion};
 use etcdr_schemas::lineage::RecordRange;
 use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterName, MemberId, Revision};
+use etcdr_setup::backup_cache::{BackupCacheLoader, is_corruption};
 use futures_util::future::join_all;
 
 use super::watch_gate::WatchGate;
 use crate::Error;
-use crate::backup_cache::{BackupCacheLoader, is_corruption};
 
 /// The maximum number of revisions that a new watch may start behind the cluster. etcd rereads the
 /// backlog repeatedly while a watch catches up, which delays writes (docs/format.md, "Timelines").

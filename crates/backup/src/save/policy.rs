@@ -40,7 +40,7 @@ impl AgreementPolicy {
     ///
     /// # Errors
     /// Returns the estimated stall if it is too long, and the user did not request the comparison.
-    pub(crate) fn permit_hash(
+    pub fn permit_hash(
         &self,
         timing: Option<HashTiming>,
         bytes_in_use: u64,
@@ -55,7 +55,7 @@ impl AgreementPolicy {
 
 /// The measured duration of a full HashKV on the slowest member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct HashTiming {
+pub struct HashTiming {
     pub(crate) duration: Duration,
     pub(crate) bytes_in_use: u64,
 }
@@ -81,8 +81,8 @@ impl HashTiming {
 
 /// The reason for skipping a hash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ExcessiveStall {
-    pub(crate) estimate: Duration,
+pub struct ExcessiveStall {
+    pub estimate: Duration,
     max_stall: Duration,
 }
 

@@ -8,8 +8,7 @@ use std::time::Duration;
 use etcdr_node::Error as NodeError;
 use etcdr_schemas::MemberId;
 use etcdr_schemas::manifest::UnaskedQuestion;
-
-use crate::support::response_timeout::response_timeout;
+use etcdr_setup::support::response_timeout::response_timeout;
 
 /// The timeout for one optional query. Queries of the same kind run concurrently, so together they
 /// delay a snapshot by a few seconds at most.
@@ -17,7 +16,7 @@ pub const ETCD_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An optional etcd query that accompanies a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OptionalEtcdQuery {
+pub enum OptionalEtcdQuery {
     /// The status of the source member.
     Status,
     /// The list of cluster members.
@@ -74,11 +73,11 @@ impl OptionalEtcdQuery {
 
 /// An optional etcd query that failed or timed out.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct FailedQuery {
+pub struct FailedQuery {
     /// The query that failed.
-    pub(crate) query: OptionalEtcdQuery,
+    pub query: OptionalEtcdQuery,
     /// The error message.
-    pub(crate) reason: String,
+    pub reason: String,
     /// Whether etcd rejected the request, in which case a retry would not help.
     pub(crate) is_rejected: bool,
 }
@@ -90,7 +89,7 @@ impl FailedQuery {
     }
 
     /// Returns the ID of the unreachable member if this failure is from a member status query.
-    pub(crate) fn unreachable_member(&self) -> Option<MemberId> {
+    pub fn unreachable_member(&self) -> Option<MemberId> {
         match self.query {
             OptionalEtcdQuery::MemberStatus(member) => Some(member),
             _ => None,
@@ -105,7 +104,7 @@ impl FailedQuery {
     }
 
     /// Formats this failure as a message for the user.
-    pub(crate) fn render_text(&self) -> String {
+    pub fn render_text(&self) -> String {
         format!("{}: {}", self.query.failure_summary(), self.reason)
     }
 }
@@ -114,7 +113,7 @@ impl FailedQuery {
 const MAX_FAILURE_REASON_CHARS: usize = 500;
 
 /// Awaits `request` for at most [`ETCD_QUERY_TIMEOUT`], and attributes any failure to `query`.
-pub(crate) async fn run_optional_query<T>(
+pub async fn run_optional_query<T>(
     query: OptionalEtcdQuery,
     request: impl Future<Output = Result<T, NodeError>>,
 ) -> Result<T, FailedQuery> {

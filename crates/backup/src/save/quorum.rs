@@ -4,7 +4,7 @@ use etcdr_schemas::Quorum;
 
 /// The outcome of a linearizable read, which succeeds only with quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReadOutcome {
+pub enum ReadOutcome {
     /// The read succeeded.
     Answered,
     /// The read timed out, or etcd was unable to serve it.
@@ -15,7 +15,7 @@ pub(crate) enum ReadOutcome {
 
 /// A summary of the responses from a cluster's voting members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct VoterResponses {
+pub struct VoterResponses {
     /// The number of voting members, or 0 if the member list is unknown.
     pub voters: usize,
     /// The number of voting members that responded.
@@ -30,7 +30,7 @@ pub(crate) struct VoterResponses {
 /// no leader. A member that reports a leader is therefore evidence of quorum, unless the read
 /// failed and no majority of the voters responded.
 #[must_use]
-pub(crate) fn evaluate_quorum(read: ReadOutcome, responses: VoterResponses) -> Option<Quorum> {
+pub fn evaluate_quorum(read: ReadOutcome, responses: VoterResponses) -> Option<Quorum> {
     let VoterResponses { voters, answering, leader } = responses;
     let has_majority = answering.saturating_mul(2) > voters;
     let held = match (read, leader) {

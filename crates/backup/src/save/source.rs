@@ -4,33 +4,35 @@ use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, SnapshotStream, Status};
 use etcdr_schemas::MemberId;
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::support::response_timeout::response_timeout;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 
 use super::query::{FailedQuery, OptionalEtcdQuery, run_optional_query};
 use crate::Error;
-use crate::support::response_timeout::response_timeout;
 
 /// The time to wait for the remaining endpoints after the first one has connected, so that an
 /// endpoint that is down does not delay the backup.
 const REMAINING_ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection to the member from which a snapshot is taken.
-pub(crate) struct SourceMember {
-    pub(crate) client: Client,
+pub struct SourceMember {
+    /// The open connection.
+    pub client: Client,
     pub(crate) options: ConnectOptions,
     /// The member's status, or the reason why the status query failed.
-    pub(crate) status: Result<Status, FailedQuery>,
+    pub status: Result<Status, FailedQuery>,
 }
 
 impl SourceMember {
     /// Returns the member's status, or `None` if the status query failed.
-    pub(crate) fn status(&self) -> Option<&Status> {
+    pub fn status(&self) -> Option<&Status> {
         self.status.as_ref().ok()
     }
 
     /// Returns the member's ID, or `None` if the status query failed.
-    pub(crate) fn member_id(&self) -> Option<MemberId> {
+    pub fn member_id(&self) -> Option<MemberId> {
         self.status().map(|status| status.member_id)
     }
 
@@ -62,7 +64,7 @@ impl SourceMember {
 ///
 /// # Errors
 /// Returns the error of the first endpoint if no connection succeeds.
-pub(crate) async fn choose_source_member(
+pub async fn choose_source_member(
     endpoints: Vec<ConnectOptions>,
     max_lag: u64,
 ) -> Result<SourceMember, Error> {
@@ -95,7 +97,8 @@ pub(crate) async fn choose_source_member(
     let _ = response_timeout(REMAINING_ENDPOINTS_TIMEOUT, collect_remaining).await;
 
     errors.sort_by_key(|(index, _)| *index);
-    let first_error = errors.into_iter().next().map(|(_, error)| Error::Node(error));
+    let first_error =
+        errors.into_iter().next().map(|(_, error)| Error::Setup(SetupError::Node(error)));
 
     let revision = |source: &SourceMember| source.status().map(|status| status.revision.0);
     let highest_revision =

@@ -7,18 +7,18 @@ use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterName, Revision};
+use etcdr_setup::backup_cache::BackupCacheLoader;
+use etcdr_setup::support::response_timeout::response_timeout;
 
 use super::query::ETCD_QUERY_TIMEOUT;
 use super::source::SourceMember;
 use crate::Error;
-use crate::backup_cache::BackupCacheLoader;
 use crate::save::member_records::{
     MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, read_earlier_headers,
     read_last_segments, timeline_watch_gate,
 };
 use crate::save::timeline_answers::{TimelineObservation, decide_answers, select_timelines};
 use crate::save::watch_gate::WatchGate;
-use crate::support::response_timeout::response_timeout;
 
 /// The timeout for comparing one timeline, so that no watch stays open throughout a long snapshot.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(15);

@@ -3,11 +3,11 @@
 use etcdr_node::read_v2_root;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{Behavior, EtcdVersion, Notice, NoticeKind};
+use etcdr_setup::support::response_timeout::response_timeout;
 use serde_json::Value;
 
 use super::query::ETCD_QUERY_TIMEOUT;
 use super::source::SourceMember;
-use crate::support::response_timeout::response_timeout;
 
 /// The v2 API's error code for a request without credentials when v2 authentication is enabled.
 const V2_UNAUTHORIZED_CODE: u64 = 110;
@@ -42,7 +42,7 @@ pub(super) fn v2_keys_not_saved_warning() -> Notice {
 }
 
 /// Returns the warning for a snapshot whose cluster had v2 keys when it was saved.
-pub(crate) fn v2_keys_warning(manifest: &Manifest) -> Option<Notice> {
+pub fn v2_keys_warning(manifest: &Manifest) -> Option<Notice> {
     manifest.source.v2_keys.then(v2_keys_not_saved_warning)
 }
 

@@ -39,7 +39,7 @@ const MAX_MEASUREMENT_AGE: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Decides which watches may start in the past on one member. Consecutive watches share its probes.
-pub(crate) struct WatchGate<'a> {
+pub struct WatchGate<'a> {
     pub(crate) client: &'a Client,
     /// The maximum number of revisions to probe, which limits the time that a decision takes.
     max_probed_revisions: i64,
@@ -47,7 +47,8 @@ pub(crate) struct WatchGate<'a> {
 }
 
 impl<'a> WatchGate<'a> {
-    pub(crate) const fn new(client: &'a Client, max_probed_revisions: i64) -> Self {
+    /// Creates a gate whose measurement reads at most `max_probed_revisions` revisions.
+    pub const fn new(client: &'a Client, max_probed_revisions: i64) -> Self {
         Self { client, max_probed_revisions, measurement: None }
     }
 
@@ -55,7 +56,7 @@ impl<'a> WatchGate<'a> {
     ///
     /// # Errors
     /// Fails if a request fails.
-    pub(crate) async fn open(&mut self, from: Revision) -> Result<Option<Watch>, Error> {
+    pub async fn open(&mut self, from: Revision) -> Result<Option<Watch>, Error> {
         if !self.allows(from).await? {
             return Ok(None);
         }

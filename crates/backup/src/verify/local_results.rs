@@ -9,9 +9,8 @@ use std::path::PathBuf;
 
 use etcdr_schemas::SnapshotId;
 use etcdr_schemas::report::{Level, VerifyReport};
-
-use crate::setup::settings::Settings;
-use crate::setup::state;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::state;
 
 /// The maximum number of snapshots in the record. The oldest ones are dropped first.
 const MAX_RECORDED_SNAPSHOTS: usize = 2000;

@@ -5,12 +5,11 @@ use etcdr_schemas::SnapshotId;
 use etcdr_schemas::report::{Finding, VerifyReport};
 
 use crate::Error;
-use crate::error::recover::RecoverError;
 
 /// Fails if `report` shows that the stored data `name` is corrupt.
-pub(crate) fn require_intact(name: &str, report: &VerifyReport) -> Result<(), Error> {
+pub fn require_intact(name: &str, report: &VerifyReport) -> Result<(), Error> {
     match first_corruption(report) {
-        Some(finding) => Err(RecoverError::CorruptSource { name: name.to_owned(), finding }.into()),
+        Some(finding) => Err(Error::CorruptSource { name: name.to_owned(), finding }.into()),
         None => Ok(()),
     }
 }
@@ -20,7 +19,7 @@ pub(crate) fn require_intact(name: &str, report: &VerifyReport) -> Result<(), Er
 /// A defect in etcdr's own output is no evidence against its input, so the source is corrupt only
 /// if `verify_base` finds that. Otherwise, nothing justifies falling back to older data. `snapshot`
 /// is the base, if that is a snapshot.
-pub(crate) async fn require_intact_output(
+pub async fn require_intact_output(
     name: &str,
     report: &VerifyReport,
     snapshot: Option<SnapshotId>,
@@ -30,7 +29,7 @@ pub(crate) async fn require_intact_output(
     if let Some(base) = verify_base.await? {
         require_intact(name, &base)?;
     }
-    Err(RecoverError::OutputRejected { name: name.to_owned(), finding, snapshot }.into())
+    Err(Error::OutputRejected { name: name.to_owned(), finding, snapshot })
 }
 
 fn first_corruption(report: &VerifyReport) -> Option<String> {

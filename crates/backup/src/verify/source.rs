@@ -6,14 +6,14 @@ use std::sync::Arc;
 use etcdr_repository::{Identities, unpack};
 use etcdr_schemas::Progress;
 use etcdr_schemas::report::{Level, VerifyReport};
+use etcdr_setup::support::file_stamp::FileStamp;
+use etcdr_setup::support::stop::{StopFlag, StopOnDrop, StoppableProgress};
 
 use crate::Error;
 use crate::archive::{BuiltPoint, MakeFile};
 use crate::lookup::files::FetchedFile;
 use crate::lookup::local::{PlainDatabaseFile, database_path};
 use crate::lookup::{Resolver, Source};
-use crate::support::file_stamp::FileStamp;
-use crate::support::stop::{StopFlag, StopOnDrop, StoppableProgress};
 use crate::verify::{self, VerifyOptions};
 
 impl Resolver<'_> {
@@ -34,7 +34,7 @@ impl Resolver<'_> {
     }
 
     /// Like [`Self::verify`], but leaves the source available for a restore.
-    pub(crate) async fn verify_borrowed(
+    pub async fn verify_borrowed(
         &self,
         source: &Source<BuiltPoint>,
         level: Level,

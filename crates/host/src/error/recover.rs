@@ -3,43 +3,31 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use etcdr_schemas::ExitCode::{Damaged, Failed, Key, NotCovered};
+use etcdr_backup::error::list_sources_advice;
+use etcdr_platform::error::with_commands;
+use etcdr_schemas::ExitCode::{Failed, Key, NotCovered};
 use etcdr_schemas::notice::Unevaluated;
-use etcdr_schemas::{
-    ClusterId, Diagnose, Diagnosis, Message, Revision, SnapshotId, Subcommand, message,
-};
+use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, Message, Revision, Subcommand, message};
+use etcdr_setup::error::safe::{DATA_MOVED_ASIDE, NOTHING_STOPPED};
 
 use crate::Error;
 
-const NOTHING_CHANGED_NOTE: &str = "Nothing was stopped or replaced.";
 const DATA_KEPT_NOTE: &str = "This host's data was not replaced.";
-const CHECK_URL_ADVICE: &str = "Check that the URL is correct and that etcd is serving requests \
-    there, then run the command again.";
-const MANIFEST_ADVICE: &str = "Fix the static pod manifest, or restore manually by following \
-    docs/how-to/restore-a-cluster.md#kubernetes.";
 const DATA_DIR_ADVICE: &str = "Check which data directory etcd.yaml or the unit uses, and make \
     sure that no other etcd process uses the same ports. Then run the command again.";
 const DUPLICATE_ADVICE: &str =
     "Move the duplicate out of the static pod manifest directory, then run the command again.";
-const FIX_AND_REPEAT_ADVICE: &str = "Fix the underlying problem, then run the command again.";
 const NO_PEER_URL_ADVICE: &str = "To restore the saved settings, add --repository and --identity, \
     as `etcdr agent install` printed them. Otherwise, set this member's URLs in etcd's settings.";
 const FOREIGN_ADVICE: &str = "Check --repository and --cluster. To restore a copy of that cluster \
     on this machine, see docs/how-to/rehearse.md.";
 const UNRELATED_ADVICE: &str =
     "Check the URL and --unit. To move this member to that cluster anyway, add --restore.";
-const LOGIN_ADVICE: &str = "Run the command again with --user and --password-file, or with --cert \
-    and --key, of a user with the root role. Restored data has the passwords of its time.";
 const PREVIEW_ADVICE: &str = "Run this command again without --yes to see the options.";
-pub(crate) const NOTHING_DELETED_NOTE: &str = "Nothing was deleted. Any data that was replaced has \
-    been moved aside and is kept next to the new data.";
 
 /// The reason why a recovery cannot proceed.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
-    /// A static pod manifest cannot be interpreted.
-    #[error("cannot recover this host: {0}")]
-    UnsupportedManifest(String),
     /// A second manifest, at this path, would make the kubelet keep running a stopped pod.
     #[error(
         "cannot stop the control plane because there is a duplicate static pod manifest: {}",
@@ -49,16 +37,6 @@ pub enum RecoverError {
     /// etcd is configured to listen on this address, which the host does not have.
     #[error("cannot recover this host: etcd listens on {0}, which is not one of its addresses")]
     AddressLost(IpAddr),
-    /// The member cannot get its new address or new certificates.
-    #[error("cannot recover this host: {reason}")]
-    CannotMove {
-        /// The problem that must be fixed first.
-        reason: String,
-        /// The way to fix it.
-        advice: String,
-        /// The commands that the advice refers to.
-        commands: Vec<String>,
-    },
     /// k3s or RKE2 could not decrypt the CAs and keys in the data.
     #[error("cannot recover this host: {reason}")]
     WrongToken {
@@ -69,35 +47,9 @@ pub enum RecoverError {
         /// The commands that the advice refers to.
         commands: Vec<String>,
     },
-    /// The systemd unit cannot run a recovered member as it is.
-    #[error("cannot recover {unit}: {reason}")]
-    UnitNotReady {
-        /// The name of the unit.
-        unit: String,
-        /// The problem that must be fixed first.
-        reason: String,
-    },
     /// etcd would not serve with any data, for this reason.
     #[error("cannot recover this host, because new data would not help: {0}")]
     EtcdCannotServe(String),
-    /// The systemd unit could not be stopped or started.
-    #[error("cannot control {unit}: {reason}")]
-    UnitFailed {
-        /// The name of the unit.
-        unit: String,
-        /// The cause of the failure.
-        reason: String,
-    },
-    /// A unit or a container that only the operator controls is not in the state for the next step.
-    #[error("cannot continue with {starter}: {reason}")]
-    ManualStepNeeded {
-        /// The unit or the container.
-        starter: String,
-        /// The problem.
-        reason: String,
-        /// The command that shows etcd's log. It is empty if that is unknown.
-        show_log: String,
-    },
     /// The restore needs a decision or a declaration. Contains the flag and the reason.
     #[error("refusing to restore without {0}")]
     ConsentRequired(String),
@@ -116,34 +68,6 @@ pub enum RecoverError {
     /// The requested directory contains no readable database.
     #[error("cannot restore {}: it contains no readable database", .0.display())]
     NoDatabase(PathBuf),
-    /// The source of the restore failed verification.
-    #[error("cannot restore {name} because it is corrupt: {finding}")]
-    CorruptSource {
-        /// The name of the backup or the path of the directory.
-        name: String,
-        /// A description of the first corruption found.
-        finding: String,
-    },
-    /// The database that etcdr built from a source failed verification, although its base passed.
-    #[error(
-        "cannot restore {name}: the database that etcdr built from it fails a check: {finding}"
-    )]
-    OutputRejected {
-        /// The name of the backup or the path of the directory.
-        name: String,
-        /// A description of the first defect found.
-        finding: String,
-        /// The snapshot on which the changes were replayed, if any.
-        snapshot: Option<SnapshotId>,
-    },
-    /// The cluster to join is not serving, or does not accept the member.
-    #[error("cannot join the cluster at {url}: {reason}")]
-    CannotJoin {
-        /// The client URL of the cluster.
-        url: String,
-        /// The reason why the join is not possible.
-        reason: String,
-    },
     /// The cluster to join is not the one that this host belongs to.
     #[error("refusing to join the cluster at {url}: {reason}")]
     WrongCluster {
@@ -193,12 +117,6 @@ pub enum RecoverError {
         /// The cluster ID and revision in the receipt.
         expected: (ClusterId, Revision),
     },
-    /// etcd serves, but rejects the login. Contains etcd's response.
-    #[error("etcd is serving, but the recovery cannot log in: {0}")]
-    LoginRejected(String),
-    /// The result of the recovery could not be checked.
-    #[error("cannot confirm that the recovery succeeded: {0}")]
-    Unconfirmed(String),
     /// The database is still too large after compaction and defragmentation.
     #[error(
         "cannot reclaim enough space: the database still takes up {size} of its {quota} \
@@ -219,45 +137,23 @@ pub enum RecoverError {
 impl Diagnose for RecoverError {
     fn diagnosis(&self) -> Diagnosis {
         let (code, safe, next) = match self {
-            Self::UnsupportedManifest(_) => {
-                (NotCovered, NOTHING_CHANGED_NOTE, MANIFEST_ADVICE.into())
-            }
-            Self::DuplicateManifest(_) => {
-                (NotCovered, NOTHING_CHANGED_NOTE, DUPLICATE_ADVICE.into())
-            }
-            Self::AddressLost(_) => (NotCovered, NOTHING_CHANGED_NOTE, diagnose_advice()),
-            Self::CannotMove { advice, commands, .. } => {
-                (NotCovered, NOTHING_CHANGED_NOTE, with_commands(advice, commands))
-            }
+            Self::DuplicateManifest(_) => (NotCovered, NOTHING_STOPPED, DUPLICATE_ADVICE.into()),
+            Self::AddressLost(_) => (NotCovered, NOTHING_STOPPED, diagnose_advice()),
             Self::WrongToken { advice, commands, .. } => {
-                (Key, NOTHING_CHANGED_NOTE, with_commands(advice, commands))
+                (Key, NOTHING_STOPPED, with_commands(advice, commands))
             }
-            Self::UnitNotReady { .. } => {
-                (NotCovered, NOTHING_CHANGED_NOTE, FIX_AND_REPEAT_ADVICE.into())
-            }
-            Self::EtcdCannotServe(_) => (NotCovered, NOTHING_CHANGED_NOTE, fix_service_advice()),
-            Self::UnitFailed { unit, .. } => {
-                (Failed, NOTHING_DELETED_NOTE, log_advice(&format!("journalctl -u {unit}")))
-            }
-            Self::ManualStepNeeded { show_log, .. } => {
-                (Failed, NOTHING_DELETED_NOTE, log_advice(show_log))
-            }
+            Self::EtcdCannotServe(_) => (NotCovered, NOTHING_STOPPED, fix_service_advice()),
             Self::ConsentRequired(_) | Self::Unevaluated(_) => {
-                (NotCovered, NOTHING_CHANGED_NOTE, PREVIEW_ADVICE.into())
+                (NotCovered, NOTHING_STOPPED, PREVIEW_ADVICE.into())
             }
             Self::NoReadableSource(data) if !data.fix.is_empty() => {
-                (NotCovered, NOTHING_CHANGED_NOTE, data.fix.clone().into())
+                (NotCovered, NOTHING_STOPPED, data.fix.clone().into())
             }
             Self::NoSource | Self::NoReadableSource(_) => {
-                (NotCovered, NOTHING_CHANGED_NOTE, no_source_advice())
+                (NotCovered, NOTHING_STOPPED, no_source_advice())
             }
-            Self::OnlyForeignBackups => (NotCovered, NOTHING_CHANGED_NOTE, FOREIGN_ADVICE.into()),
-            Self::NoDatabase(_) => (NotCovered, NOTHING_CHANGED_NOTE, list_sources_advice()),
-            Self::CorruptSource { .. } => (Damaged, NOTHING_CHANGED_NOTE, list_sources_advice()),
-            Self::OutputRejected { name, snapshot, .. } => {
-                (NotCovered, NOTHING_CHANGED_NOTE, rejected_output_advice(name, *snapshot))
-            }
-            Self::CannotJoin { .. } => (Failed, NOTHING_DELETED_NOTE, CHECK_URL_ADVICE.into()),
+            Self::OnlyForeignBackups => (NotCovered, NOTHING_STOPPED, FOREIGN_ADVICE.into()),
+            Self::NoDatabase(_) => (NotCovered, NOTHING_STOPPED, list_sources_advice()),
             Self::WrongCluster { .. } => (
                 NotCovered,
                 DATA_KEPT_NOTE,
@@ -274,9 +170,7 @@ impl Diagnose for RecoverError {
                     " prints the commands. To discard the writes, add --rollback."
                 ],
             ),
-            Self::NotRestoredData { .. } => (Failed, NOTHING_DELETED_NOTE, DATA_DIR_ADVICE.into()),
-            Self::LoginRejected(_) => (Failed, NOTHING_DELETED_NOTE, LOGIN_ADVICE.into()),
-            Self::Unconfirmed(_) => (Failed, NOTHING_DELETED_NOTE, FIX_AND_REPEAT_ADVICE.into()),
+            Self::NotRestoredData { .. } => (Failed, DATA_MOVED_ASIDE, DATA_DIR_ADVICE.into()),
             Self::QuotaTooSmall { suggested_quota, .. } => (
                 Failed,
                 "No keys were deleted. If a NOSPACE alarm was raised, it is still active.",
@@ -302,19 +196,6 @@ pub(crate) fn wrap_error_after_changes(error: Error) -> Error {
     }
 }
 
-/// Wraps an error that occurred after the data directory was replaced in
-/// [`RecoverError::Unconfirmed`].
-pub(crate) fn unconfirmed_recovery_error(error: impl std::fmt::Display) -> Error {
-    RecoverError::Unconfirmed(error.to_string()).into()
-}
-
-fn with_commands(advice: &str, commands: &[String]) -> Message {
-    if commands.is_empty() {
-        return advice.to_owned().into();
-    }
-    message![format!("{advice} "), Message::code(commands.join(" && "))]
-}
-
 fn diagnose_advice() -> Message {
     message!["Run ", Subcommand::Recover, " to see the steps."]
 }
@@ -328,28 +209,6 @@ fn fix_service_advice() -> Message {
     ]
 }
 
-fn list_sources_advice() -> Message {
-    message!["Run ", Subcommand::Recover.args(["--restore"]), " to list the other sources."]
-}
-
-fn rejected_output_advice(name: &str, snapshot: Option<SnapshotId>) -> Message {
-    let older = match snapshot {
-        Some(id) => Subcommand::Recover.args(["--to"]).value(id),
-        None => Subcommand::Recover.args(["--to", "now"]),
-    };
-    let mut restore = Subcommand::Restore.command();
-    if name.starts_with('/') {
-        restore = restore.args(["--file"]);
-    }
-    message![
-        "This does not show that the data is corrupt. To keep every change, stop etcd and run ",
-        restore.value(name).args(["--data-dir", "DIR", "--replace"]),
-        ", which reports such a finding and continues. To give up the latest changes instead, run ",
-        older,
-        "."
-    ]
-}
-
 fn no_source_advice() -> Message {
     message![
         "Check the value of --repository, or use --from DIR to restore from a copy of a data \
@@ -357,11 +216,6 @@ fn no_source_advice() -> Message {
         Subcommand::Inspect.args(["DIR"]),
         " shows what can be recovered from a corrupt data directory."
     ]
-}
-
-fn log_advice(show_log: &str) -> Message {
-    let command = if show_log.is_empty() { "etcd's log".into() } else { Message::code(show_log) };
-    message!["Check ", command, ". Then run the command again to continue."]
 }
 
 fn quota_advice(suggested_quota: u64) -> Message {

@@ -35,7 +35,7 @@ pub(super) const SYSTEM_PATHS: [&str; 4] = [
     "-/etc/ssl/certs -/etc/pki/ca-trust -/etc/pki/tls/certs",
 ];
 /// The directory in which a recovery adds drop-ins to etcd's unit.
-const UNITS_DIRECTORY: &str = crate::platform::systemd::units::LOCAL_UNITS_DIR;
+const UNITS_DIRECTORY: &str = etcdr_platform::systemd::units::LOCAL_UNITS_DIR;
 /// The limits of the search for other private files in a mounted directory.
 const MAX_DEPTH: usize = 4;
 const MAX_ENTRIES: usize = 1000;

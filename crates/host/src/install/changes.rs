@@ -5,15 +5,16 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::Error as PlatformError;
 use etcdr_restore_engine::durable::create_dirs;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::secrets::hide_in_setting;
+use etcdr_setup::support::yaml_edit::{self, is_comment};
 use serde_json::Value;
 
 use super::error::refusal;
 use crate::Error;
-use crate::support::yaml_edit::{self, is_comment};
 
 const MAX_SHOWN_LINES: usize = 6;
 /// The size from which a file cannot be one of an installation, which includes the binary.
@@ -142,7 +143,9 @@ pub(super) fn read_existing(path: impl AsRef<Path>) -> Result<Option<Vec<u8>>, E
     let mut bytes = Vec::new();
     match fs::File::open(path).and_then(|it| it.take(MAX_FILE_BYTES).read_to_end(&mut bytes)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        result => result.map_err(|source| Error::HostFile { path: path.to_owned(), source })?,
+        result => result.map_err(|source| {
+            Error::Platform(PlatformError::HostFile { path: path.to_owned(), source })
+        })?,
     };
     let is_template = path.extension() == Some("yaml".as_ref())
         && String::from_utf8_lossy(&bytes).lines().all(is_comment);

@@ -3,8 +3,12 @@
 use std::fmt::Display;
 use std::path::Path;
 
+use etcdr_platform::agent_config::CONFIG_PATH;
+use etcdr_platform::observed::record::RECORD_PATH;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::Config;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::yaml_edit::{self, scalar};
 
 use super::Request;
 use super::changes::{merge_settings, set_setting};
@@ -16,10 +20,6 @@ use super::paths::{
 };
 use super::probe::HostFacts;
 use crate::Error;
-use crate::platform::agent_config::CONFIG_PATH;
-use crate::platform::observed::record::RECORD_PATH;
-use crate::setup::settings::Settings;
-use crate::support::yaml_edit::{self, scalar};
 
 const ETCD_KEYS: [&str; 6] =
     ["etcd.endpoint", "etcd.cacert", "etcd.cert", "etcd.key", "etcd.user", "etcd.password_file"];

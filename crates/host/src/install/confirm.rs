@@ -6,11 +6,11 @@ use etcdr_repository::RecentSnapshots;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::StatusReport;
 use etcdr_schemas::{NoticeKind, Revision, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::wait::{Event, PollTimer};
 
 use super::Context;
 use super::probe::HostFacts;
-use crate::setup::settings::Settings;
-use crate::support::wait::{Event, PollTimer};
 
 /// The maximum time for the agent to become ready, and then for the change archive to catch up.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(120);

@@ -6,18 +6,18 @@
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::program::run_program;
+use etcdr_platform::systemd::units::missing_mount;
 use etcdr_repository::Location;
 use etcdr_repository::layout::REPOSITORY;
 use etcdr_schemas::ExitCode;
+use etcdr_setup::support::wait::Event;
 
 use super::Context;
 use super::changes::Owner;
 use super::error::{failure, refusal};
 use super::user::{self, USER};
 use crate::Error;
-use crate::platform::program::run_program;
-use crate::platform::systemd::units::missing_mount;
-use crate::support::wait::Event;
 
 /// Reads the file `$0` if it exists, and prints the owner of a new file.
 const TEST_SCRIPT: &str = r#"[ ! -e "$0" ] || cat "$0" >/dev/null

@@ -4,7 +4,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use etcdr_platform::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
+use etcdr_platform::observed::record::RECORD_PATH;
+use etcdr_platform::program::run_program;
 use etcdr_schemas::SnapshotId;
+use etcdr_setup::settings::Settings;
 
 use super::changes::{Changes, FileKind, Owner, PlannedFile, remove_if_present};
 use super::error::{RETRY_ADVICE, failure, failure_with};
@@ -15,10 +19,6 @@ use super::storage::ENVIRONMENT_PATH;
 use super::units::AGENT_UNIT;
 use super::{Context, Request, confirm, rehearsal};
 use crate::Error;
-use crate::platform::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
-use crate::platform::observed::record::RECORD_PATH;
-use crate::platform::program::run_program;
-use crate::setup::settings::Settings;
 
 /// An installation whose checks have passed.
 pub(super) struct Installation<'a> {

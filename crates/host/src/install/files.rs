@@ -2,6 +2,9 @@
 
 use std::path::Path;
 
+use etcdr_platform::agent_config::CONFIG_PATH;
+use etcdr_platform::observed::record::RECORD_PATH;
+
 use super::access::{Access, SYSTEM_PATHS, Views};
 use super::changes::{FileKind, PlannedFile};
 use super::configuration::prune_configuration;
@@ -12,8 +15,6 @@ use super::storage::plan_environment;
 use super::units::{AGENT_UNIT, AUDIT_UNIT, unit_file, unit_word};
 use super::{Request, Sandbox, sandbox_watch};
 use crate::Error;
-use crate::platform::agent_config::CONFIG_PATH;
-use crate::platform::observed::record::RECORD_PATH;
 
 /// Returns the files in the order of writing, in which each follows those that it names.
 pub(super) fn plan_files(

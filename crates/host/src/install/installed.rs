@@ -2,16 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::{self, Config, ResolveConfigError, Runner};
+use etcdr_setup::support::yaml_edit;
 use serde_json::Value;
 
 use super::changes::read_existing_text;
 use super::error::refusal;
 use super::{EtcdAccess, Request};
 use crate::Error;
-use crate::platform::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
-use crate::support::yaml_edit;
 
 /// The configuration of an earlier installation.
 pub(super) struct Installed {

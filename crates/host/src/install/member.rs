@@ -3,22 +3,23 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use etcdr_backup::save::host_files::needs::{self, Need};
 use etcdr_node::Client;
+use etcdr_platform::detect::{Detection, MemberSearch, detect};
+use etcdr_platform::external_etcd::ExternalEtcd;
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::saved::HostView;
+use etcdr_platform::systemd::units::{UnitProblem, UnitSearch};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, MemberId, Revision};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::settings::Settings;
 
 use super::error::refusal;
 use super::installed::Installed;
 use super::{EtcdAccess, Request};
 use crate::Error;
-use crate::platform::detect::{Detection, MemberSearch, detect};
-use crate::platform::external_etcd::ExternalEtcd;
-use crate::platform::member::LocalMember;
-use crate::platform::saved::HostView;
-use crate::platform::systemd::units::{UnitProblem, UnitSearch};
-use crate::save::host_files::needs::{self, Need};
-use crate::setup::settings::Settings;
 
 const SNAPSHOT_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -208,7 +209,7 @@ async fn prove(candidates: Vec<EtcdAccess>) -> Result<ProvedMember, Error> {
             Err(error) => drop(first_error.get_or_insert(error)),
         }
     }
-    let error = first_error.unwrap_or(Error::NoEtcd);
+    let error = first_error.unwrap_or(Error::Setup(SetupError::NoEtcd));
     let next = "Make sure that etcd is running. If it needs other credentials, pass --cacert, \
                 --cert and --key, or --user and --password-file.";
     Err(refusal(error.exit_code(), error, next))

@@ -1,6 +1,12 @@
 //! Chooses between the member in this host's files and the etcd processes that run on it.
 
 use etcdr_node::ConnectOptions;
+use etcdr_platform::instructions::format_paths;
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::observed;
+use etcdr_platform::observed::observation::{Observation, find_port_holder};
+use etcdr_platform::observed::record::Record;
+use etcdr_platform::process::is_same_file;
 use etcdr_restore_engine::check::data_dir::is_in_use;
 use etcdr_restore_engine::restore::wal_ids;
 use etcdr_schemas::ExitCode;
@@ -10,12 +16,6 @@ use super::error::refusal;
 use super::installed::Installed;
 use super::member::{self, HostRole, ProvedMember};
 use crate::Error;
-use crate::platform::instructions::format_paths;
-use crate::platform::member::LocalMember;
-use crate::platform::observed;
-use crate::platform::observed::observation::{Observation, find_port_holder};
-use crate::platform::observed::record::Record;
-use crate::platform::process::is_same_file;
 
 const SIDECAR_ADVICE: &str = "Or run the agent as a sidecar: see docs/how-to/back-up-compose.md.";
 
@@ -173,8 +173,26 @@ async fn refuse_impostor(endpoint: &str, expected: &str) -> Error {
 
 #[cfg(test)]
 mod tests {
+    use etcdr_schemas::{ClusterId, MemberId};
+    use serde_json::json;
+
     use super::*;
-    use crate::platform::observed::observation::tests::observation;
+
+    /// Returns a member with a published port, which `unit` starts, or else a container.
+    fn observation(unit: Option<&str>, data_dir: &str, port: u16) -> Observation {
+        let starter = match unit {
+            Some(name) => json!({"unit": name}),
+            None => json!({"container": {"engine": "docker", "name": "etcd"}}),
+        };
+        let record = json!({
+            "version": 1, "starter": starter, "settings": {"name": "cp1", "data-dir": data_dir},
+            "client_urls": [format!("http://127.0.0.1:{port}")], "inner_data_dir": "/etcd",
+            "has_own_network": true, "owner": "1001:0", "files": [],
+        });
+        let record = serde_json::from_value(record).unwrap();
+        let ids = (ClusterId(1), MemberId(1));
+        Observation { pid: 7, ids, record, has_volume: true, unreachable_files: Vec::new() }
+    }
 
     #[test]
     fn member_is_chosen_only_without_doubt() {

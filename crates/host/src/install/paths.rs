@@ -18,7 +18,7 @@ pub(super) const COPIES: [(&str, &str); 5] = [
     (HEARTBEAT_PATH, "watch.heartbeat_url_file"),
 ];
 
-pub(super) const STATE_DIR: &str = crate::setup::state::STATE_DIR;
+pub(super) const STATE_DIR: &str = etcdr_setup::state::STATE_DIR;
 pub(super) const PRUNE_CONFIG_PATH: &str = "/etc/etcdr/prune.yaml";
 pub(super) const REPOSITORY_DROP_IN: &str = "etcdr-.service.d/repository.conf";
 /// The drop-in that exists while a share is hidden from the agent.

@@ -3,9 +3,16 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::agent_config::CONFIG_PATH;
+use etcdr_platform::collection::{FileSelection, collect};
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::observed::record::RECORD_PATH;
+use etcdr_platform::program::run_program;
+use etcdr_platform::systemd::units::unit_using_port;
 use etcdr_repository::{HostFile, Location, PublicKey, Recipients, SigningKey};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::{ExitCode, key_text};
+use etcdr_setup::settings::Settings;
 
 use super::changes::{FileKind, PlannedFile, read_existing_text};
 use super::error::refusal;
@@ -20,13 +27,6 @@ use super::storage::{Credentials, installed_variables, read_secret};
 use super::units::{AGENT_UNIT, Program, unit_path};
 use super::{Context, Request, Sandbox};
 use crate::Error;
-use crate::platform::agent_config::CONFIG_PATH;
-use crate::platform::collection::{FileSelection, collect};
-use crate::platform::member::LocalMember;
-use crate::platform::observed::record::RECORD_PATH;
-use crate::platform::program::run_program;
-use crate::platform::systemd::units::unit_using_port;
-use crate::setup::settings::Settings;
 
 /// The facts about this host, and the contents of the files that the request names.
 pub(super) struct HostFacts {

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::agent_config::CONFIG_PATH;
+use etcdr_platform::program::run_program;
+use etcdr_platform::systemd::units::{LOCAL_UNITS_DIR, RUNTIME_UNITS_DIR};
 use etcdr_schemas::report::{Checked, ConfigCheckReport};
+use etcdr_setup::support::text_file::read_text;
 
 use super::changes::{FileKind, Owner, PlannedFile, replace_path};
 use super::paths::HIDING_DROP_IN_PATH;
 use super::units::{AGENT_UNIT, PACKAGED_UNITS_DIR};
-use crate::platform::agent_config::CONFIG_PATH;
-use crate::platform::program::run_program;
-use crate::platform::systemd::units::{LOCAL_UNITS_DIR, RUNTIME_UNITS_DIR};
-use crate::support::text_file::read_text;
 
 /// Turns the agent's unit into one that runs once, and leaves a running agent's socket alone.
 const OVERRIDES: &str = "[Service]\nType=oneshot\nRestart=no\nWatchdogSec=0\nTimeoutStartSec=150\n\

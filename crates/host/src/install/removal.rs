@@ -3,11 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::program::run_program;
+use etcdr_setup::support::wait::Event;
+
 use super::Context;
 use super::changes::{previous_path, read_existing, remove_if_present};
 use super::units::{PACKAGED_UNITS_DIR, unit_path};
-use crate::platform::program::run_program;
-use crate::support::wait::Event;
 
 /// Returns those of `paths` that exist, with the previous versions that an update kept.
 pub(super) fn select_existing(paths: impl IntoIterator<Item = PathBuf>) -> Vec<PathBuf> {

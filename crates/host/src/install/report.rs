@@ -1,5 +1,7 @@
 //! Describes an installation and the steps that remain, without side effects.
 
+use etcdr_backup::save::host_files::needs;
+use etcdr_platform::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
 use etcdr_repository::HostFile;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{InstallReport, RecoverInstruction};
@@ -11,8 +13,6 @@ use super::observed::RecordPlan;
 use super::paths::DRILL_KEY_PATH;
 use super::probe::HostFacts;
 use super::{Context, Request, Sandbox};
-use crate::platform::agent_config::{CONFIG_PATH, RESTORED_CONFIG_PATH};
-use crate::save::host_files::needs;
 
 pub(super) fn describe_plan(
     request: &Request,
@@ -138,7 +138,7 @@ fn describe_member(host: &HostFacts) -> Vec<String> {
         RecordPlan::Keep | RecordPlan::Remove => None,
     });
     if let Some((certificate, _)) = &access.certificate {
-        let is_etcds = |runner: &crate::platform::member::LocalMember| {
+        let is_etcds = |runner: &etcdr_platform::member::LocalMember| {
             let mut own = ["cert-file", "peer-cert-file"].iter();
             own.any(|name| runner.setting_path(name).as_ref() == Some(certificate))
         };

@@ -3,20 +3,20 @@
 use std::path::Path;
 
 use chrono::{DateTime, Utc};
+use etcdr_platform::host_role::is_in_use;
 use etcdr_repository::Repository;
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{PruneReport, RecoverInstruction};
 use etcdr_schemas::units::Span;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_upkeep::prune::{self, Mode, Rules, WhenFull};
 
 use super::Context;
 use super::configuration::RETENTION;
 use super::trusted_keys::warn_about_snapshots;
 use crate::Error;
-use crate::platform::host_role::is_in_use;
-use crate::prune::{self, Mode, Rules, WhenFull};
-use crate::setup::settings::Settings;
-use crate::setup::trust::memory::Memory;
 
 const TIMER: &str = "etcdr-prune.timer";
 

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use etcdr_platform::program::run_program;
+use etcdr_platform::systemd::units::split_words;
 use etcdr_repository::layout::REPOSITORY;
 use tokio::time::{Instant, sleep};
 
@@ -15,8 +17,6 @@ use super::changes::PlannedFile;
 use super::paths::{HEADER, STATE_DIR};
 use super::rehearsal::read_agent_unit;
 use super::units::{AGENT_UNIT, unit_file};
-use crate::platform::program::run_program;
-use crate::platform::systemd::units::split_words;
 
 mod hiding;
 mod mounts;

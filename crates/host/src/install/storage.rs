@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use etcdr_repository::read_secret_file;
 use etcdr_schemas::secrets::StoreVariables;
 use etcdr_schemas::{ExitCode, key_text};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::text_file::read_text;
 
 use super::changes::{FileKind, PlannedFile, read_existing, replace_path};
 use super::error::refusal;
 use super::units::unit_file;
 use crate::Error;
-use crate::setup::settings::Settings;
-use crate::support::text_file::read_text;
 
 /// The variables of a shell that change how the storage backend is reached.
 pub const NETWORK_VARIABLES: [&str; 10] = [
@@ -140,7 +141,7 @@ impl Credentials {
 fn read_variables(file: &Path) -> Result<StoreVariables, Error> {
     let mut settings = Settings::default();
     settings.config.repository.credentials_file = Some(file.display().to_string());
-    settings.storage_variables()
+    Ok(settings.storage_variables()?)
 }
 
 fn is_temporary(name: &str, value: &str) -> bool {
@@ -152,9 +153,8 @@ fn is_temporary(name: &str, value: &str) -> bool {
 
 /// Reads a file that is to be copied to this host, which must not hold a decryption key.
 pub(super) fn read_secret(path: &Path) -> Result<Vec<u8>, Error> {
-    let content = read_secret_file(path, MAX_COPIED_BYTES).map_err(|source| Error::Local {
-        what: format!("cannot read {}", path.display()),
-        source,
+    let content = read_secret_file(path, MAX_COPIED_BYTES).map_err(|source| {
+        Error::Setup(SetupError::Local { what: format!("cannot read {}", path.display()), source })
     })?;
     if String::from_utf8_lossy(&content).contains("AGE-SECRET-KEY-") {
         let reason = format!("{} contains a decryption key", path.display());

@@ -5,12 +5,20 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_backup::save::ancestor::{AncestorCheck, Initiator, REHEARSAL_GUIDE};
+use etcdr_recovery::restore::revision::was_restored_after_revision;
 use etcdr_repository::{Error as RepositoryError, RecentSnapshots, Repository};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{Checked, ConfigCheck};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
 use etcdr_schemas::{ExitCode, Message, NoticeKind, message};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::settings::{Settings, ignored_key_notes};
+use etcdr_setup::support::peer_addresses::{Overlap, PeerAddresses};
+use etcdr_setup::support::wait::Event;
+use etcdr_setup::support::webhook;
+use etcdr_upkeep::doctor;
 
 use super::changes::Owner;
 use super::error::refusal;
@@ -20,13 +28,7 @@ use super::paths::{HEADER, STATE_DIR};
 use super::probe::HostFacts;
 use super::trusted_keys::report_distrusted;
 use super::{Context, directory};
-use crate::restore::revision::was_restored_after_revision;
-use crate::save::ancestor::{AncestorCheck, Initiator, REHEARSAL_GUIDE};
-use crate::setup::settings::{Settings, ignored_key_notes};
-use crate::support::peer_addresses::{Overlap, PeerAddresses};
-use crate::support::wait::Event;
-use crate::support::webhook;
-use crate::{Error, doctor};
+use crate::Error;
 
 /// A cluster whose newest snapshot is older than this is no longer being backed up.
 const MAX_ACTIVE_SNAPSHOT_AGE: TimeDelta = TimeDelta::hours(25);
@@ -38,7 +40,7 @@ pub(super) async fn check(
     host: &HostFacts,
 ) -> Result<bool, Error> {
     let repository = match settings.open().await {
-        Err(Error::Repository(RepositoryError::RepositoryMissing { .. })) => None,
+        Err(SetupError::Repository(RepositoryError::RepositoryMissing { .. })) => None,
         opened => Some(opened?),
     };
     if let Some(current) = host.current() {

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::kubeadm;
+use etcdr_platform::kubeadm::host::{Host, StaticPod};
 use etcdr_repository::Location;
 use etcdr_schemas::{ClusterId, MemberId, Revision};
 
@@ -17,8 +19,6 @@ use super::paths::{DRILL_KEY_PATH, HEARTBEAT_PATH, PUBLIC_KEY_PATH, SIGNING_KEY_
 use super::probe::HostFacts;
 use super::storage::Credentials;
 use super::{EtcdAccess, Request, Sandbox};
-use crate::platform::kubeadm;
-use crate::platform::kubeadm::host::{Host, StaticPod};
 
 fn host() -> HostFacts {
     let access = EtcdAccess { endpoint: Some("https://a:2379".into()), ..EtcdAccess::default() };

@@ -5,12 +5,12 @@ use etcdr_repository::{Error as RepositoryError, InfoSignature, PublicKey, Repos
 use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::{NoticeKind, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::wait::Event;
+use etcdr_setup::trust::check_before_signing;
 
 use super::Context;
 use crate::Error;
-use crate::setup::settings::Settings;
-use crate::setup::trust::check_before_signing;
-use crate::support::wait::Event;
 
 const MAX_LISTED_SNAPSHOTS: usize = 200;
 

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::agent_config::CONFIG_PATH;
+use etcdr_platform::observed::record::RECORD_PATH;
 use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::InstallReport;
 
@@ -16,8 +18,6 @@ use super::storage::{COPIED_FILES, ENVIRONMENT_PATH};
 use super::units::{AGENT_UNIT, AUDIT_UNIT, unit_path};
 use super::{Context, probe, removal};
 use crate::Error;
-use crate::platform::agent_config::CONFIG_PATH;
-use crate::platform::observed::record::RECORD_PATH;
 
 pub(super) async fn run(is_confirmed: bool, context: &Context<'_>) -> Result<InstallReport, Error> {
     probe::check_host(context).await?;

@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::systemd::units::LOCAL_UNITS_DIR;
 use etcdr_schemas::ExitCode;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 
 use super::changes::{FileKind, PlannedFile};
 use super::error::refusal;
 use crate::Error;
-use crate::platform::systemd::units::LOCAL_UNITS_DIR;
 
 pub(super) const AGENT_UNIT: &str = "etcdr-agent.service";
 pub(super) const AUDIT_UNIT: &str = "etcdr-audit.service";

@@ -1,7 +1,8 @@
 //! Finds or creates the user that runs the services.
 
+use etcdr_platform::program::run_program;
+
 use super::changes::Owner;
-use crate::platform::program::run_program;
 
 pub(super) const USER: &str = "etcdr";
 

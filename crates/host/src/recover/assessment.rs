@@ -4,6 +4,7 @@ pub(super) mod faults;
 pub(super) mod start;
 
 use etcdr_node::TlsFault;
+use etcdr_recovery::restore::members::{MemberState, MemberStatus, Peer};
 use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::{BreakKind, relate};
 
@@ -11,7 +12,6 @@ use self::faults::{Fault, find_fault};
 use self::start::{StartCheck, check_start};
 use super::probe::facts::RecoveryFacts;
 use super::probe::split::Split;
-use crate::restore::members::{MemberState, MemberStatus, Peer};
 
 /// The result of examining the facts. A run has exactly one.
 #[derive(Debug, Clone)]

@@ -1,13 +1,15 @@
 //! Confirms the result of a recovery. Success is reported only after these checks pass.
 
 use etcdr_node::{Client, Error as NodeError, Metrics};
+use etcdr_platform::Error as PlatformError;
+use etcdr_platform::error::unconfirmed_recovery_error;
+use etcdr_platform::member::LocalMember;
 use etcdr_schemas::report::{OfflineHash, RestoreReceipt};
 use etcdr_schemas::{ClusterId, Revision};
+use etcdr_setup::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 
 use crate::Error;
-use crate::error::recover::{RecoverError, unconfirmed_recovery_error};
-use crate::platform::member::LocalMember;
-use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
+use crate::error::recover::RecoverError;
 
 /// Waits until this host's member serves linearizable reads, and returns a client for it.
 pub(crate) async fn wait_for_etcd(
@@ -16,7 +18,7 @@ pub(crate) async fn wait_for_etcd(
 ) -> Result<Client, Error> {
     match wait_until_serving(host, on_event).await? {
         Ok(client) => Ok(client),
-        Err(reason) => Err(RecoverError::LoginRejected(reason).into()),
+        Err(reason) => Err(PlatformError::LoginRejected(reason).into()),
     }
 }
 
@@ -36,7 +38,7 @@ pub(crate) async fn wait_until_serving(
             Err(error) => error,
         };
         if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, waiting_for).await {
-            return Err(host.platform.not_ready_error(error.to_string()));
+            return Err(host.platform.not_ready_error(error.to_string()).into());
         }
         host.platform.keep_running().await?;
     }

@@ -3,22 +3,23 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use etcdr_backup::get::Check;
+use etcdr_backup::lookup::keyspace::Keyspace;
+use etcdr_backup::lookup::{Locate, Reference, Resolver, Scope};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::{Diagnose as _, NoProgress, Notice};
+use etcdr_setup::Clock;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::settings::secondaries::open_optional;
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_setup::support::wait::Event;
 use futures_util::future::LocalBoxFuture;
 
-use crate::get::Check;
-use crate::lookup::keyspace::Keyspace;
-use crate::lookup::{Locate, Reference, Resolver, Scope};
-use crate::setup::settings::Settings;
-use crate::setup::settings::secondaries::open_optional;
-use crate::support::stop::StopFlag;
-use crate::support::wait::Event;
-use crate::{Clock, Error};
+use crate::Error;
 
 /// A callback that creates a private temporary file. If a directory is given, the file is created
 /// on the same disk as that directory.
-pub type NewFile = dyn Fn(Option<&Path>) -> Result<OutFile, Error> + Send + Sync;
+pub type NewFile = dyn Fn(Option<&Path>) -> Result<OutFile, etcdr_backup::Error> + Send + Sync;
 
 /// A callback that asks the agent on this host to save a snapshot, and returns the snapshot's
 /// notices.
@@ -92,7 +93,7 @@ impl Context<'_> {
             return None;
         }
         match open_optional(self.settings).await {
-            Err(error) if !error.is_permanent() => Some(error),
+            Err(error) if !error.is_permanent() => Some(error.into()),
             _ => None,
         }
     }

@@ -1,7 +1,11 @@
 //! Offers a choice if this host serves a restored copy of a cluster that is still running.
 
+use etcdr_backup::save::ancestor::{AncestorCheck, Initiator, LivingAncestor, REHEARSAL_GUIDE};
 use etcdr_node::ConnectOptions;
+use etcdr_platform::agent_config;
 use etcdr_schemas::{Diagnose as _, Subcommand};
+use etcdr_setup::settings::secondaries::open_optional;
+use etcdr_setup::support::wait::PollTimer;
 
 use super::context::Context;
 use super::outcomes::{FollowUp, Outcomes};
@@ -10,10 +14,6 @@ use super::probe::facts::RecoveryFacts;
 use super::request::Request;
 use super::step::{Place, Step};
 use crate::Error;
-use crate::platform::agent_config;
-use crate::save::ancestor::{AncestorCheck, Initiator, LivingAncestor, REHEARSAL_GUIDE};
-use crate::setup::settings::secondaries::open_optional;
-use crate::support::wait::PollTimer;
 
 /// Returns the living ancestor of the cluster at `member`, unless that cluster has backups.
 pub(super) async fn find_living_ancestor(
@@ -24,13 +24,13 @@ pub(super) async fn find_living_ancestor(
     let check = AncestorCheck::new(context.settings, Initiator::Operator);
     let repository = match open_optional(context.settings).await {
         // The agent may have credentials that this process lacks.
-        Err(error) if error.is_permanent() => return check.recall_at(member).await,
+        Err(error) if error.is_permanent() => return Ok(check.recall_at(member).await?),
         opened => opened?,
     };
 
     let search = Box::pin(check.find_at(&repository, member, (context.clock)()));
     let waiting_for = "new changes in the archive, in case the original cluster is running";
-    PollTimer::start(context.on_event).run_attempt(waiting_for, search).await
+    Ok(PollTimer::start(context.on_event).run_attempt(waiting_for, search).await?)
 }
 
 /// Returns both ways to give a restored copy backups, if it has a living ancestor. `outcomes` are

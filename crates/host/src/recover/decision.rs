@@ -8,6 +8,7 @@ mod repairs;
 mod vetting;
 
 use etcdr_schemas::ExitCode;
+use etcdr_upkeep::exit_code::with_warnings;
 
 pub(crate) use self::relocation::{OLD_CLUSTER_RUNS, join_of_peer};
 use super::assessment::{Assessment, Cause, Problem};
@@ -17,7 +18,6 @@ use super::preflight::Checks;
 use super::probe::facts::RecoveryFacts;
 use super::request::{Action, Mode, Request};
 use super::step::{Place, Step};
-use crate::exit_code::with_warnings;
 
 /// A request, with the facts and their assessment. All advice is derived from these three.
 #[derive(Clone, Copy)]

@@ -15,9 +15,18 @@ mod unfinished;
 use std::fs::File;
 use std::time::Duration;
 
+use etcdr_backup::archive::BuiltPoint;
+use etcdr_backup::lookup::Choice;
+use etcdr_platform::host_file::create_directory;
+use etcdr_platform::installation::SetAside;
+use etcdr_platform::layout::host_file_error;
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::server_token::Token;
+use etcdr_platform::steps::StepRecorder;
 use etcdr_schemas::NoticeKind;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::RestoreReceipt;
+use etcdr_setup::support::wait::{Event, POD_START_STOP_TIMEOUT, PollTimer};
 
 use self::save::save_snapshot;
 use self::space::reclaim_space;
@@ -38,16 +47,7 @@ use super::report::findings::describe_restore_source;
 use super::request::{Action, Request};
 use super::step::{Place, Step};
 use crate::Error;
-use crate::archive::BuiltPoint;
 use crate::error::recover::{RecoverError, wrap_error_after_changes};
-use crate::lookup::Choice;
-use crate::platform::host_file::create_directory;
-use crate::platform::installation::SetAside;
-use crate::platform::layout::host_file_error;
-use crate::platform::member::LocalMember;
-use crate::platform::server_token::Token;
-use crate::platform::steps::StepRecorder;
-use crate::support::wait::{Event, POD_START_STOP_TIMEOUT, PollTimer};
 
 /// A recovery that is being executed (`--yes`).
 pub(crate) struct RecoveryRun<'a> {
@@ -410,7 +410,7 @@ impl<'a> RecoveryRun<'a> {
             if !wait.sleep_before_retry(POD_START_STOP_TIMEOUT, &host.profile.phrases.start()).await
             {
                 let reason = "no etcd process is running".to_owned();
-                return Err(host.platform.not_ready_error(reason));
+                return Err(host.platform.not_ready_error(reason).into());
             }
         }
         Ok(Done::with("Started etcd on its existing data"))

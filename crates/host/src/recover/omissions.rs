@@ -4,11 +4,11 @@
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::Revision;
 use etcdr_schemas::notice::Unevaluated;
+use etcdr_setup::support::skipped::{SkipReason, SkippedData};
 
 use super::host::local::LocalDatabase;
 use super::probe::facts::RecoveryFacts;
 use super::request::{Action, JoinOptions};
-use crate::support::skipped::{SkipReason, SkippedData};
 
 /// The unusable data that may be newer than the result of a recovery.
 #[derive(Debug, Clone, Default)]

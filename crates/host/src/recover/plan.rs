@@ -6,10 +6,13 @@ pub(super) mod vetoes;
 
 use std::path::PathBuf;
 
+use etcdr_recovery::restore::members::Peer;
+use etcdr_recovery::restore::revision::was_restored_after_revision;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::report::RecoverSource;
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::assessment::faults::Fault;
 use super::assessment::start::check_data;
@@ -23,9 +26,6 @@ use super::probe::split::{Holder, Side, Split};
 use super::request::{Action, JoinOptions, Mode, Request};
 use crate::Error;
 use crate::error::recover::RecoverError;
-use crate::restore::members::Peer;
-use crate::restore::revision::was_restored_after_revision;
-use crate::support::skipped::SkippedData;
 
 /// The task that a run with `--yes` would execute.
 #[derive(Debug, Clone)]

@@ -9,7 +9,10 @@ pub(super) mod server_token;
 pub(super) mod source;
 mod space;
 
+use etcdr_backup::lookup::Ambiguity;
+use etcdr_platform::member::LocalMember;
 use etcdr_restore_engine::restore::check_replaceable;
+use etcdr_setup::support::skipped::SkippedData;
 
 use self::admission::check_can_join_cluster;
 use self::clients::ClientImpact;
@@ -24,9 +27,6 @@ use super::probe::connect_options;
 use super::probe::facts::RecoveryFacts;
 use super::request::{JoinOptions, Mode, Request};
 use crate::Error;
-use crate::lookup::Ambiguity;
-use crate::platform::member::LocalMember;
-use crate::support::skipped::SkippedData;
 
 /// The results of the checks of a task.
 #[derive(Default)]

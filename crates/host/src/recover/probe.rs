@@ -31,9 +31,15 @@ mod survey;
 mod writable;
 
 use etcdr_node::ConnectOptions;
+use etcdr_platform::detect::{MemberSearch, detect};
+use etcdr_platform::layout::HostLayout;
+use etcdr_platform::observed::observation::current_record;
+use etcdr_platform::saved::HostView;
 use etcdr_repository::ReadMemory;
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::{MemberId, NoticeKind};
+use etcdr_setup::support::wait::PollTimer;
+use etcdr_upkeep::maintenance::reclaim::describe_filling_kind;
 
 use self::archive_watch::ArchiveWatch;
 use self::backups::AvailableBackups;
@@ -46,12 +52,6 @@ use super::context::Context;
 use super::host::host_control::Recovery;
 use super::request::{Action, Mode, Request};
 use crate::Error;
-use crate::maintenance::reclaim::describe_filling_kind;
-use crate::platform::detect::{MemberSearch, detect};
-use crate::platform::layout::HostLayout;
-use crate::platform::observed::observation::current_record;
-use crate::platform::saved::HostView;
-use crate::support::wait::PollTimer;
 
 /// The inputs of the rounds that query the members.
 struct Probe<'a> {

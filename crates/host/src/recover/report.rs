@@ -6,6 +6,7 @@ mod summary;
 
 use etcdr_schemas::report::{Instead, RecoverCause, RecoverInstruction, RecoverReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, message};
+use etcdr_upkeep::exit_code::with_warnings;
 
 use self::findings::{describe_facts, describe_local_databases, describe_restore_source};
 use super::Outcome;
@@ -22,7 +23,6 @@ use super::preflight::Checks;
 use super::request::{Action, Mode};
 use super::step::{Place, Step};
 use crate::Error;
-use crate::exit_code::with_warnings;
 
 const REPLACEMENT_CONDITION: &str =
     "The remaining steps apply only if this cluster replaces the other one";

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use etcdr_backup::lookup::PendingChoice;
+use etcdr_platform::detect::MANIFESTS;
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::message::SuggestedCommand;
 use etcdr_schemas::{Revision, Subcommand};
 use serde::{Deserialize, Serialize};
-
-use crate::lookup::PendingChoice;
-use crate::platform::detect::MANIFESTS;
 
 /// The options for one run of `etcdr recover`.
 #[derive(Debug, Clone, Default)]

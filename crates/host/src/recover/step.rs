@@ -1,9 +1,9 @@
 //! A step that the operator types, as data.
 
+use etcdr_platform::profile::ManualControl;
 use etcdr_schemas::report::RecoverInstruction;
 
 use super::request::{Action, Mode, Request};
-use crate::platform::profile::ManualControl;
 
 /// Commands for one machine, with their explanation.
 #[derive(Debug, Clone)]

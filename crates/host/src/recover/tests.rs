@@ -4,6 +4,15 @@
 use std::path::{Path, PathBuf};
 
 use chrono::DateTime;
+use etcdr_backup::archive::MassDeletion;
+use etcdr_backup::lookup::records::RecordEvidence;
+use etcdr_platform::kubeadm::host::{Host, MANIFESTS, StaticPod};
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::{SavedFiles, kubeadm};
+use etcdr_recovery::restore::members::MemberState::{
+    ConnectionRefused, NoLogin, NoQuorum, NotReady, Serving, Unqueryable, Unreachable,
+};
+use etcdr_recovery::restore::members::{MemberStatus, Peer};
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::report::{RecoverInstruction, RecoverPoint, SalvageBase};
 use etcdr_schemas::{ClusterId, Diagnose as _, MemberId, RaftIndex, Revision, SnapshotId, Term};
@@ -25,16 +34,7 @@ use super::report::findings::describe_restore_source;
 use super::request::{Action, JoinOptions, Mode, Request};
 use super::{Outcome, report};
 use crate::Error;
-use crate::archive::MassDeletion;
 use crate::error::recover::{RecoverError, wrap_error_after_changes};
-use crate::lookup::records::RecordEvidence;
-use crate::platform::kubeadm::host::{Host, MANIFESTS, StaticPod};
-use crate::platform::member::LocalMember;
-use crate::platform::{SavedFiles, kubeadm};
-use crate::restore::members::MemberState::{
-    ConnectionRefused, NoLogin, NoQuorum, NotReady, Serving, Unqueryable, Unreachable,
-};
-use crate::restore::members::{MemberStatus, Peer};
 
 mod causes;
 mod command_line;

@@ -12,15 +12,15 @@ use etcdr_schemas::{Message, NoticeKind, message};
 
 use super::own_secrets::OwnSecrets;
 use super::{COMPONENTS, CollectedHostFiles, FileSelection, MAX_VISITED_PATHS};
-use crate::platform::agent_config::CONFIG_DIR;
-use crate::platform::kubeadm::host::StaticPod;
-use crate::platform::kubeadm::named_files::{self, Naming, has_yaml_extension};
-use crate::platform::kubeadm::{find_pod, kubelet};
-use crate::platform::layout::ETCD;
-use crate::platform::observed::definition;
-use crate::platform::observed::record::{RECORD_PATH, Record};
-use crate::platform::saved::regular_file_content;
-use crate::platform::systemd::units::UnitFiles;
+use crate::agent_config::CONFIG_DIR;
+use crate::kubeadm::host::StaticPod;
+use crate::kubeadm::named_files::{self, Naming, has_yaml_extension};
+use crate::kubeadm::{find_pod, kubelet};
+use crate::layout::ETCD;
+use crate::observed::definition;
+use crate::observed::record::{RECORD_PATH, Record};
+use crate::saved::regular_file_content;
+use crate::systemd::units::UnitFiles;
 
 /// A larger file is data or a program.
 const MAX_FILE_BYTES: u64 = 256 << 10;
@@ -228,9 +228,10 @@ impl Discovery<'_> {
 mod tests {
     use std::os::unix::fs::symlink;
 
+    use etcdr_setup::settings::Settings;
+
     use super::super::collect;
     use super::*;
-    use crate::setup::settings::Settings;
 
     /// Collects `manifests/NAME`. Returns the other saved files, then the reported ones with `!`.
     fn collect_with(root: &Path, name: &str, manifest: &str, mut settings: Settings) -> String {

@@ -5,12 +5,12 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::text_file::read_text;
 use serde_json::Value;
 
-use crate::platform::process::is_same_file;
-use crate::platform::systemd::units::parse_environment_file;
-use crate::setup::settings::Settings;
-use crate::support::text_file::read_text;
+use crate::process::is_same_file;
+use crate::systemd::units::parse_environment_file;
 
 /// The settings, in any section, that name files with a secret.
 const SECRET_SETTINGS: [&str; 6] = [

@@ -2,16 +2,18 @@
 
 use std::path::PathBuf;
 
+use etcdr_setup::settings::Settings;
+
 use super::own_secrets::SecretSources;
-use crate::platform::observed::record::Record;
-use crate::setup::settings::Settings;
+use crate::observed::record::Record;
 
 /// The listed host files, with the facts that decide which further files are saved.
 #[derive(Debug, Clone, Default)]
 pub struct FileSelection {
-    pub(crate) paths: Vec<PathBuf>,
+    /// The files and directories that the configuration lists.
+    pub paths: Vec<PathBuf>,
     /// The member's record, if it is about to be written.
-    pub(crate) planned_record: Option<Record>,
+    pub planned_record: Option<Record>,
     pub(super) secrets: SecretSources,
 }
 

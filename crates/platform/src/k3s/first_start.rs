@@ -10,11 +10,11 @@ use etcdr_restore_engine::durable;
 use super::health::TOMBSTONE;
 use super::server::{NAME_FILE, Server};
 use crate::Error;
-use crate::platform::collection::{FileSelection, collect};
-use crate::platform::host_file;
-use crate::platform::layout::host_file_error;
-use crate::platform::process_settings::StartCommand;
-use crate::platform::systemd::control::{remove_synced, write_synced};
+use crate::collection::{FileSelection, collect};
+use crate::host_file;
+use crate::layout::host_file_error;
+use crate::process_settings::StartCommand;
+use crate::systemd::control::{remove_synced, write_synced};
 
 /// Makes the server accept whatever CAs and keys its new data has. It replaces a file that differs
 /// only if that file is older, and exits otherwise. A copy of each goes to `journal_dir`.

@@ -4,11 +4,11 @@ use chrono::{DateTime, Utc};
 
 use super::installation;
 use super::server::{NAME_FILE, Server};
-use crate::platform::SavedFiles;
-use crate::platform::health::{HostHealth, is_expired};
-use crate::platform::instructions::quote_paths;
-use crate::platform::server_token::TokenStore;
-use crate::platform::status::{Persistence, ProcessState, Removal, ServiceStatus, StartObstacle};
+use crate::SavedFiles;
+use crate::health::{HostHealth, is_expired};
+use crate::instructions::quote_paths;
+use crate::server_token::TokenStore;
+use crate::status::{Persistence, ProcessState, Removal, ServiceStatus, StartObstacle};
 
 /// The file in which a member records that it was removed.
 pub(super) const TOMBSTONE: &str = "db/etcd/tombstone";

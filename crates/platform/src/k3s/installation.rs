@@ -6,9 +6,9 @@ use std::path::Path;
 use chrono::{DateTime, Utc};
 
 use super::server::{GENERATED_CONFIG, NAME_FILE, NODE_PASSWORD, SQLITE_FILE, Server};
-use crate::platform::SavedFiles;
-use crate::platform::installation::OtherInstallation;
-use crate::platform::systemd::units::UnitFiles;
+use crate::SavedFiles;
+use crate::installation::OtherInstallation;
+use crate::systemd::units::UnitFiles;
 
 const ETCD_CA: &str = "tls/etcd/server-ca.crt";
 /// What a server creates at its first start without etcd.

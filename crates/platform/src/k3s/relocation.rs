@@ -4,10 +4,10 @@ use etcdr_repository::{FileContent, HostFile};
 use serde_json::Value;
 
 use super::server::{GENERATED_CONFIG, NODE_ID, Server};
-use crate::platform::instructions::quote_paths;
-use crate::platform::readdress::contains_address;
-use crate::platform::relocation::{FileChanges, Move, MoveObstacle, overlay, text_of};
-use crate::platform::this_host::default_address;
+use crate::instructions::quote_paths;
+use crate::readdress::contains_address;
+use crate::relocation::{FileChanges, Move, MoveObstacle, overlay, text_of};
+use crate::this_host::default_address;
 
 const ADDRESS_SETTINGS: [&str; 3] = ["node-ip", "advertise-address", "bind-address"];
 

@@ -4,8 +4,8 @@ use etcdr_repository::HostFile;
 
 use super::installation::has_other_authorities;
 use super::server::Server;
-use crate::platform::SavedFiles;
-use crate::platform::systemd::units::{UnitFiles, UnitProblem, UnitSearch};
+use crate::SavedFiles;
+use crate::systemd::units::{UnitFiles, UnitProblem, UnitSearch};
 
 const SQLITE_REASON: &str =
     "it keeps its data in SQLite. k3s migrates that to etcd if you add --cluster-init";

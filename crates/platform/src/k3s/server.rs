@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 
 use etcdr_repository::HostFile;
 use etcdr_schemas::Sha256Digest;
+use etcdr_setup::support::go_yaml;
 use serde_json::{Map, Value};
 
 use super::settings::ServerSettings;
-use crate::platform::process_settings::ProcessSettings;
-use crate::platform::readdress::first_address;
-use crate::platform::server_commands::ServerCommands;
-use crate::platform::server_token::Token;
-use crate::platform::systemd::units::{Service, Unit, UnitError, UnitFiles};
-use crate::platform::this_host::default_address;
-use crate::support::go_yaml;
+use crate::process_settings::ProcessSettings;
+use crate::readdress::first_address;
+use crate::server_commands::ServerCommands;
+use crate::server_token::Token;
+use crate::systemd::units::{Service, Unit, UnitError, UnitFiles};
+use crate::this_host::default_address;
 
 /// The files in which a server records its member's name and settings.
 pub(super) const NAME_FILE: &str = "db/etcd/name";

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use etcdr_setup::support::go_yaml;
 use serde_json::Value;
 
-use crate::platform::process_settings::is_true;
-use crate::platform::systemd::units::{Service, UnitError, UnitFiles};
-use crate::support::go_yaml;
+use crate::process_settings::is_true;
+use crate::systemd::units::{Service, UnitError, UnitFiles};
 
 /// The variables that a recovery depends on, without their prefix, each with its setting.
 const VARIABLES: [(&str, &str); 11] = [

@@ -9,16 +9,16 @@ use chrono::{DateTime, Utc};
 use etcdr_node::CertificateScope;
 use etcdr_repository::BoxError;
 use etcdr_schemas::report::RecoverInstruction;
+use etcdr_setup::support::wait::{Event, PollTimer};
 use reqwest::Method;
 use serde_json::{Value, json};
 
 use super::api_server::ApiServerClient;
-use crate::platform::kubeadm::host::Host;
-use crate::platform::readdress::{
+use crate::kubeadm::host::Host;
+use crate::readdress::{
     AddressChange, contains_address, first_address, replace_addresses, replacement_command,
 };
-use crate::platform::relocation::{MoveChecklist, Moved};
-use crate::support::wait::{Event, PollTimer};
+use crate::relocation::{MoveChecklist, Moved};
 
 /// The ConfigMaps that name the API server, as their namespace, their name and their key.
 const CONFIG_MAPS: [[&str; 3]; 3] = [

@@ -8,12 +8,12 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etcdr_repository::BoxError;
+use etcdr_setup::support::go_yaml;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Certificate, Client, Identity, Method, StatusCode, Url};
 use serde_json::Value;
 
-use crate::platform::kubeadm::host::Host;
-use crate::support::go_yaml;
+use crate::kubeadm::host::Host;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of a certificate, key or kubeconfig file.

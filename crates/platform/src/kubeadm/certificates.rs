@@ -6,12 +6,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etcdr_node::CertificateScope;
 use etcdr_repository::HostFile;
+use etcdr_setup::support::go_yaml;
 use serde_json::Value;
 
 use super::pods::StaticPods;
-use crate::platform::kubeadm::host::Host;
-use crate::platform::relocation::{Move, MoveObstacle, text_of};
-use crate::support::go_yaml;
+use crate::kubeadm::host::Host;
+use crate::relocation::{Move, MoveObstacle, text_of};
 
 /// kubeadm's leaf certificates, each with its CA, as paths in `pki` without an extension.
 const LEAVES: [(&str, &str); 7] = [

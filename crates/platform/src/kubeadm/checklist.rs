@@ -6,8 +6,8 @@ use etcdr_repository::BoxError;
 use serde_json::Value;
 
 use super::api_server::ApiServerClient;
-use crate::platform::instructions::format_abbreviated_list;
-use crate::platform::kubeadm::host::Host;
+use crate::instructions::format_abbreviated_list;
+use crate::kubeadm::host::Host;
 
 /// The maximum number of objects of each kind to check.
 const MAX_CHECKED_OBJECTS_PER_KIND: usize = 500;

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use etcdr_node::ProcessFilter;
+use etcdr_setup::support::wait::{EventCallback, PollTimer};
 
 use super::pods::StaticPods;
 use crate::Error;
-use crate::support::wait::{EventCallback, PollTimer};
 
 /// The maximum time to wait for the restarts. It allows a new kubelet to start a container after
 /// two back-offs.

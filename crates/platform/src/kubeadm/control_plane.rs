@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use etcdr_schemas::manifest::Member;
+use etcdr_setup::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -14,11 +15,10 @@ use super::components::{self, ComponentRestarts};
 use super::node_role::restore_role;
 use super::pods::StaticPods;
 use crate::Error;
-use crate::error::recover::unconfirmed_recovery_error;
-use crate::platform::control::Recovered;
-use crate::platform::kubeadm::host::Host;
-use crate::platform::startup::wait_while_starting;
-use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
+use crate::control::Recovered;
+use crate::error::unconfirmed_recovery_error;
+use crate::kubeadm::host::Host;
+use crate::startup::wait_while_starting;
 
 /// Starts the API server and waits until it is ready, then restarts the other control-plane
 /// components. Returns the tasks that are left, which after a restore include its checklist.

@@ -7,11 +7,11 @@ use etcdr_node::ProcessFilter;
 
 use super::kubelet::is_drop_in;
 use super::obstacles::{duplicate_manifest, stopped_kubelet};
-use crate::platform::SavedFiles;
-use crate::platform::health::{HostHealth, is_expired};
-use crate::platform::kubeadm::host::{Host, StaticPod};
-use crate::platform::layout::list_paths_with_prefix;
-use crate::platform::layout::{API_SERVER, ETCD};
+use crate::SavedFiles;
+use crate::health::{HostHealth, is_expired};
+use crate::kubeadm::host::{Host, StaticPod};
+use crate::layout::list_paths_with_prefix;
+use crate::layout::{API_SERVER, ETCD};
 
 /// Completes the findings about this host's files and the `saved` ones.
 pub(super) fn examine_files(

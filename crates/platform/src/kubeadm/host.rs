@@ -12,15 +12,15 @@ use etcdr_node::{ConnectOptions, ProcessFilter};
 use etcdr_schemas::address::socket_of;
 use etcdr_schemas::manifest::Member;
 
-use crate::platform::peer_urls::{format_initial_cluster, parse_initial_cluster};
-use crate::platform::pki::is_shared_across_hosts;
+use crate::peer_urls::{format_initial_cluster, parse_initial_cluster};
+use crate::pki::is_shared_across_hosts;
 
 mod static_pod;
 
 pub use static_pod::StaticPod;
 
-use crate::platform::layout::{API_SERVER, ETCD};
-use crate::platform::pki::is_authority;
+use crate::layout::{API_SERVER, ETCD};
+use crate::pki::is_authority;
 
 /// kubeadm's directory of static pod manifests.
 pub const MANIFESTS: &str = "/etc/kubernetes/manifests";
@@ -61,7 +61,7 @@ impl Host {
 
     /// Creates a host from its static pod manifests. Fails with the reason if etcd's manifest is
     /// not supported.
-    pub(crate) fn new(etcd: StaticPod, api_server: Option<StaticPod>) -> Result<Self, String> {
+    pub fn new(etcd: StaticPod, api_server: Option<StaticPod>) -> Result<Self, String> {
         if etcd.flag("config-file").is_some() {
             return Err(format!("{ETCD} uses --config-file, which overrides all other flags"));
         }

@@ -10,17 +10,17 @@ use std::path::Path;
 use etcdr_node::CertificateScope;
 use etcdr_repository::HostFile;
 use etcdr_restore_engine::outfile;
+use etcdr_setup::support::text_file::read_text;
 use serde_json::json;
 
 use super::certificates::{DueCertificate, KUBECONFIGS, embedded, find_due, first_user, pki_dir};
 use super::pods::StaticPods;
 use crate::Error;
-use crate::platform::kubeadm::host::Host;
-use crate::platform::layout::host_file_error;
-use crate::platform::program::run_program;
-use crate::platform::readdress::replace_addresses;
-use crate::platform::relocation::{Move, MoveObstacle, text_of, with_text};
-use crate::support::text_file::read_text;
+use crate::kubeadm::host::Host;
+use crate::layout::host_file_error;
+use crate::program::run_program;
+use crate::readdress::replace_addresses;
+use crate::relocation::{Move, MoveObstacle, text_of, with_text};
 
 /// The first minor version of kubeadm that reads `v1beta4`.
 const FIRST_V1BETA4_MINOR: u32 = 31;

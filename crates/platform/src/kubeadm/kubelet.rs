@@ -6,10 +6,9 @@ use std::path::{Path, PathBuf};
 use super::named_files::Naming;
 use super::status::KUBELET_CONFIG;
 use crate::Error;
-use crate::error::recover::RecoverError;
-use crate::platform::file_flags::{may_name_file, parse_flags};
-use crate::platform::program::run_program;
-use crate::platform::systemd::units::{Service, UnitError, UnitFiles, defining_files};
+use crate::file_flags::{may_name_file, parse_flags};
+use crate::program::run_program;
+use crate::systemd::units::{Service, UnitError, UnitFiles, defining_files};
 
 pub(crate) const KUBELET_UNIT: &str = "kubelet.service";
 
@@ -50,7 +49,7 @@ pub(super) fn is_drop_in(path: &Path) -> bool {
 pub(super) async fn restart_with_new_definition() -> Result<(), Error> {
     for arguments in [&["daemon-reload"][..], &["restart", KUBELET_UNIT]] {
         if let Err(reason) = run_program("systemctl", arguments).await {
-            return Err(RecoverError::UnitFailed { unit: KUBELET_UNIT.to_owned(), reason }.into());
+            return Err(Error::UnitFailed { unit: KUBELET_UNIT.to_owned(), reason });
         }
     }
     Ok(())

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
+use etcdr_setup::support::go_yaml;
 use serde_json::Value;
 
 use super::host::StaticPod;
-use crate::support::go_yaml;
 
 /// The number of levels of files, starting with those that the flags name.
 const MAX_DEPTH: usize = 3;

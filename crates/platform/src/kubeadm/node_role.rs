@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use etcdr_repository::BoxError;
 use etcdr_schemas::manifest::Member;
+use etcdr_setup::support::wait::{EventCallback, PollTimer};
 use serde_json::{Map, Value, json};
 
 use super::api_server::ApiServerClient;
-use crate::support::wait::{EventCallback, PollTimer};
 
 /// The key of kubeadm's label and of its taint.
 const ROLE: &str = "node-role.kubernetes.io/control-plane";

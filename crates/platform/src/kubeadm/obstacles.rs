@@ -2,11 +2,12 @@
 
 use std::path::Path;
 
-use crate::platform::instructions::quote_paths;
-use crate::platform::layout::ETCD;
-use crate::platform::status::{Persistence, Removal, StartObstacle, search_command};
+use crate::instructions::quote_paths;
+use crate::layout::ETCD;
+use crate::status::{Persistence, Removal, StartObstacle, search_command};
 
-pub(crate) fn stopped_kubelet() -> StartObstacle {
+/// Returns the obstacle of a host whose kubelet is not running.
+pub fn stopped_kubelet() -> StartObstacle {
     StartObstacle {
         code: "kubelet_stopped",
         summary: "the kubelet is not running".to_owned(),
@@ -16,7 +17,7 @@ pub(crate) fn stopped_kubelet() -> StartObstacle {
 }
 
 /// `unit` runs the container runtime. A recovery restarts the kubelet, which may start that unit.
-pub(crate) fn stopped_runtime(unit: &str, is_started_by_kubelet: bool) -> StartObstacle {
+pub fn stopped_runtime(unit: &str, is_started_by_kubelet: bool) -> StartObstacle {
     StartObstacle {
         code: "runtime_stopped",
         summary: format!("the container runtime, {unit}, is not running"),
@@ -28,7 +29,8 @@ pub(crate) fn stopped_runtime(unit: &str, is_started_by_kubelet: bool) -> StartO
     }
 }
 
-pub(crate) fn unavailable_image(image: &str, manifests: &Path) -> StartObstacle {
+/// Returns the obstacle of a static pod whose image cannot be pulled.
+pub fn unavailable_image(image: &str, manifests: &Path) -> StartObstacle {
     StartObstacle {
         code: "image_unavailable",
         summary: format!("the kubelet cannot pull the image {image}"),
@@ -40,7 +42,8 @@ pub(crate) fn unavailable_image(image: &str, manifests: &Path) -> StartObstacle 
     }
 }
 
-pub(crate) fn duplicate_manifest(copy: &Path, manifests: &Path) -> StartObstacle {
+/// Returns the obstacle of a second manifest for the same pod, at `copy`.
+pub fn duplicate_manifest(copy: &Path, manifests: &Path) -> StartObstacle {
     let outside = manifests.parent().unwrap_or(Path::new("/"));
     StartObstacle {
         code: "duplicate_manifest",

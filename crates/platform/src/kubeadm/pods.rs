@@ -12,16 +12,15 @@ use std::{fs, io};
 use etcdr_node::ProcessFilter;
 use etcdr_restore_engine::check::data_dir::is_in_use;
 use etcdr_restore_engine::{durable, outfile};
+use etcdr_setup::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use crate::Error;
-use crate::error::recover::RecoverError;
-use crate::platform::control::ETCD_GRACE_PERIOD;
-use crate::platform::kubeadm::host::{Host, StaticPod};
-use crate::platform::layout::{API_SERVER, ETCD};
-use crate::platform::layout::{HostLayout, host_file_error};
-use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
+use crate::control::ETCD_GRACE_PERIOD;
+use crate::kubeadm::host::{Host, StaticPod};
+use crate::layout::{API_SERVER, ETCD};
+use crate::layout::{HostLayout, host_file_error};
 
 /// The time between SIGTERM and SIGKILL for the API server, which would otherwise wait a minute for
 /// its clients.
@@ -31,14 +30,15 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A handle to this host's static pods.
 #[derive(Debug, Clone)]
-pub(crate) struct StaticPods {
+pub struct StaticPods {
     pub(super) manifests_dir: PathBuf,
     /// The directory that contains the parked manifests and the journal.
     pub(super) recovery_dir: PathBuf,
 }
 
 impl StaticPods {
-    pub(crate) fn new(manifests: &Path) -> Self {
+    /// Controls the static pods in `manifests`. Held manifests wait in a directory next to it.
+    pub fn new(manifests: &Path) -> Self {
         let recovery_dir = manifests.parent().unwrap_or(Path::new("/")).join("etcdr-recovery");
         Self { manifests_dir: manifests.to_owned(), recovery_dir }
     }
@@ -60,7 +60,7 @@ impl StaticPods {
         match Host::read(&[&self.manifests_dir, &self.recovery_dir]) {
             Ok(host) => Ok(host),
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                Err(RecoverError::UnsupportedManifest(error.to_string()).into())
+                Err(Error::UnsupportedManifest(error.to_string()))
             }
             Err(error) => Err(host_file_error(&self.manifests_dir)(error)),
         }

@@ -7,10 +7,10 @@ use super::certificates::{KUBECONFIGS, find_due};
 use super::kubelet;
 use super::pods::StaticPods;
 use super::status::{KUBELET_CONFIG, KUBELET_FLAGS};
-use crate::platform::kubeadm::host::Host;
-use crate::platform::layout::{API_SERVER, ETCD};
-use crate::platform::relocation::{FileChanges, Move, MoveObstacle, text_of, with_text};
-use crate::platform::systemd::units::UnitFiles;
+use crate::kubeadm::host::Host;
+use crate::layout::{API_SERVER, ETCD};
+use crate::relocation::{FileChanges, Move, MoveObstacle, text_of, with_text};
+use crate::systemd::units::UnitFiles;
 
 const MANIFESTS: [&str; 4] =
     [ETCD, API_SERVER, "kube-controller-manager.yaml", "kube-scheduler.yaml"];

@@ -5,17 +5,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use etcdr_node::{ProcessFilter, ProcessStatus};
+use etcdr_setup::support::go_yaml;
+use etcdr_setup::support::response_timeout::response_timeout;
+use etcdr_setup::support::text_file::read_text;
 use serde_json::Value;
 use tokio::net::UnixStream;
 
 use super::obstacles::{stopped_runtime, unavailable_image};
-use crate::platform::etcd_log::{abbreviate, last_error_in_pod_log, newest_pod_log};
-use crate::platform::kubeadm::host::Host;
-use crate::platform::layout::ETCD;
-use crate::platform::status::{ProcessState, QUERY_TIMEOUT, ServiceStatus, query};
-use crate::support::go_yaml;
-use crate::support::response_timeout::response_timeout;
-use crate::support::text_file::read_text;
+use crate::etcd_log::{abbreviate, last_error_in_pod_log, newest_pod_log};
+use crate::kubeadm::host::Host;
+use crate::layout::ETCD;
+use crate::status::{ProcessState, QUERY_TIMEOUT, ServiceStatus, query};
 
 pub(super) const POD_LOGS_DIR: &str = "/var/log/pods";
 pub(super) const KUBELET_CONFIG: &str = "/var/lib/kubelet/config.yaml";

@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use etcdr_setup::support::go_yaml;
 use serde_json::Value;
 
 use super::record::Compose;
-use crate::platform::kubeadm::named_files::{Naming, normalize};
-use crate::platform::systemd::units::parse_environment_file;
-use crate::support::go_yaml;
+use crate::kubeadm::named_files::{Naming, normalize};
+use crate::systemd::units::parse_environment_file;
 
 const MAX_COMPOSE_FILES: usize = 32;
 const MAX_SERVICES: usize = 100;

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use super::compose;
 use super::record::{Container, Record, Starter};
-use crate::platform::file_flags::parse_flags;
-use crate::platform::kubeadm::named_files::Naming;
-use crate::platform::systemd::units::{Service, UnitFiles};
+use crate::file_flags::parse_flags;
+use crate::kubeadm::named_files::Naming;
+use crate::systemd::units::{Service, UnitFiles};
 
 /// Calls `read` with each file that the member's definition names. It returns the contents.
 /// Returns the YAML files that cannot be parsed.

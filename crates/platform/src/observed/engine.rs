@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use etcdr_setup::support::response_timeout::response_timeout;
 use serde_json::Value;
 
 use super::cgroup::Engine;
 use super::record::{Compose, Container};
-use crate::platform::process::rebase;
-use crate::platform::program::run_program;
-use crate::platform::status::{QUERY_TIMEOUT, query};
-use crate::support::response_timeout::response_timeout;
+use crate::process::rebase;
+use crate::program::run_program;
+use crate::status::{QUERY_TIMEOUT, query};
 
 /// The output of `container inspect` for one container.
 pub(super) struct Inspection(Value);

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use etcdr_schemas::manifest::Manifest;
 
 use super::starter::find_starter;
-use crate::platform::process::{EtcdProcess, is_same_file};
+use crate::process::{EtcdProcess, is_same_file};
 
 /// The number of bytes within which linkers place the program headers.
 const MAX_HEADER_BYTES: u64 = 4096;
@@ -17,10 +17,7 @@ const PT_INTERP: u32 = 3;
 
 /// Returns the executable of a member of `snapshot`, if it is a static etcd that root manages.
 /// Root also manages the member in `data_dir`, which may be a static pod.
-pub(crate) async fn find_copyable_etcd(
-    snapshot: &Manifest,
-    data_dir: Option<&Path>,
-) -> Option<PathBuf> {
+pub async fn find_copyable_etcd(snapshot: &Manifest, data_dir: Option<&Path>) -> Option<PathBuf> {
     for etcd in EtcdProcess::all() {
         let process = etcd.process;
         let (cluster, member) = etcd.ids;

@@ -10,12 +10,12 @@ use super::engine::Inspection;
 use super::record::{Container, DIRECTORY_SETTINGS, Record, Starter, VERSION};
 use super::starter::find_starter;
 use crate::Error;
-use crate::platform::process::{EtcdProcess, Process};
-use crate::platform::process_settings::ProcessSettings;
-use crate::platform::readdress::first_address;
-use crate::platform::status::query;
-use crate::platform::systemd::units::{UnitFiles, defining_files};
-use crate::platform::this_host::{has_address, has_url};
+use crate::process::{EtcdProcess, Process};
+use crate::process_settings::ProcessSettings;
+use crate::readdress::first_address;
+use crate::status::query;
+use crate::systemd::units::{UnitFiles, defining_files};
+use crate::this_host::{has_address, has_url};
 
 /// The settings that are recorded as they are. Any other may be a secret.
 const PLAIN_SETTINGS: [&str; 6] = [
@@ -41,20 +41,22 @@ const TLS_SETTINGS: [&str; 6] = [
 
 /// A running member.
 #[derive(Debug, Clone)]
-pub(crate) struct Observation {
-    pub(crate) pid: i32,
+pub struct Observation {
+    /// The ID of its process on this host.
+    pub pid: i32,
     /// The IDs in its WAL.
-    pub(crate) ids: (ClusterId, MemberId),
+    pub ids: (ClusterId, MemberId),
     /// Its record, which is usable only if it has a client URL, and if `has_volume`.
-    pub(crate) record: Record,
+    pub record: Record,
     /// `false` if the data is in a container's own layer, where a recovery cannot restore it.
-    pub(crate) has_volume: bool,
+    pub has_volume: bool,
     /// The certificates and keys that only the container has.
-    pub(crate) unreachable_files: Vec<PathBuf>,
+    pub unreachable_files: Vec<PathBuf>,
 }
 
 impl Observation {
-    pub(crate) async fn all() -> Vec<Self> {
+    /// Returns every member that runs on this host, including those in containers.
+    pub async fn all() -> Vec<Self> {
         let mut found = Vec::new();
         for etcd in EtcdProcess::all() {
             if let Some(observation) = Self::of(&etcd).await {
@@ -112,18 +114,18 @@ impl Observation {
     }
 
     /// Returns `true` if the member has the port of `endpoint`.
-    pub(crate) fn has_port_of(&self, endpoint: &str) -> bool {
+    pub fn has_port_of(&self, endpoint: &str) -> bool {
         self.record.client_urls.iter().any(|url| port_of(url) == port_of(endpoint))
     }
 
     /// Returns `true` if `endpoint` is one of the member's URLs, or has its port on this host.
-    pub(crate) fn is_served_at(&self, endpoint: &str) -> bool {
+    pub fn is_served_at(&self, endpoint: &str) -> bool {
         self.record.client_urls.iter().any(|url| url == endpoint)
             || (self.has_port_of(endpoint) && has_url("", endpoint))
     }
 
     /// Names the process in a message.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         match &self.record.starter {
             Starter::Unknown => format!("process {}", self.pid),
             starter => format!("process {} of {starter}", self.pid),
@@ -132,7 +134,7 @@ impl Observation {
 }
 
 /// Returns this host's record, or the observation of its member if that is running.
-pub(crate) async fn current_record() -> Result<Option<Record>, Error> {
+pub async fn current_record() -> Result<Option<Record>, Error> {
     let Some(stored) = Record::read()? else { return Ok(None) };
     Ok(Some(refresh(stored, Observation::all().await)))
 }
@@ -160,7 +162,7 @@ fn refresh(stored: Record, running: Vec<Observation>) -> Record {
 }
 
 /// Returns the ID of the process that has the port of a local `endpoint`, and its description.
-pub(crate) async fn find_port_holder(endpoint: &str) -> (Option<i32>, String) {
+pub async fn find_port_holder(endpoint: &str) -> (Option<i32>, String) {
     if let Some(etcd) = Observation::all().await.iter().find(|etcd| etcd.has_port_of(endpoint)) {
         return (Some(etcd.pid), etcd.describe());
     }
@@ -275,7 +277,7 @@ fn defining_files_of(starter: &Starter) -> Vec<PathBuf> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use std::path::Path;
 
     use super::super::record::tests::record;
@@ -283,7 +285,7 @@ pub(crate) mod tests {
 
     /// Returns a member with a published port, which the unit `name` starts, or else the container
     /// of [`record`].
-    pub(crate) fn observation(unit: Option<&str>, data_dir: &str, port: u16) -> Observation {
+    fn observation(unit: Option<&str>, data_dir: &str, port: u16) -> Observation {
         let mut record = record().with_data_dir(Some(data_dir.as_ref()));
         record.client_urls = vec![format!("http://127.0.0.1:{port}")];
         record.starter = unit.map_or(record.starter, |name| Starter::Unit(name.to_owned()));

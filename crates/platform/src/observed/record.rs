@@ -5,35 +5,36 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use etcdr_repository::HostFile;
+use etcdr_setup::support::go_yaml;
+use etcdr_setup::support::text_file::read_text;
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::Engine;
 use crate::Error;
-use crate::platform::layout::host_file_error;
-use crate::platform::process::resolve_in_root;
-use crate::platform::process_settings::ProcessSettings;
-use crate::platform::saved::regular_file_content;
-use crate::support::go_yaml;
-use crate::support::text_file::read_text;
+use crate::layout::host_file_error;
+use crate::process::resolve_in_root;
+use crate::process_settings::ProcessSettings;
+use crate::saved::regular_file_content;
 
 /// It is outside `/etc/etcdr`, where a second saved file would make a recovery restore the agent's
 /// configuration without its secrets.
-pub(crate) const RECORD_PATH: &str = "/etc/etcdr-member/member.json";
+pub const RECORD_PATH: &str = "/etc/etcdr-member/member.json";
 pub(super) const VERSION: u32 = 1;
 pub(super) const DIRECTORY_SETTINGS: [&str; 2] = ["data-dir", "wal-dir"];
 
 /// The way in which a host runs its member. All paths are those of the host, unless marked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Record {
+pub struct Record {
     pub(super) version: u32,
-    pub(crate) starter: Starter,
+    /// What starts the member.
+    pub starter: Starter,
     /// The settings that a recovery depends on, by the names of their flags.
     pub(super) settings: BTreeMap<String, String>,
     /// The directories in `settings` that etcd reaches through a symbolic link, as it names them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) linked_directories: BTreeMap<String, PathBuf>,
     /// The URLs at which a client on this host can reach the member, best first.
-    pub(crate) client_urls: Vec<String>,
+    pub client_urls: Vec<String>,
     /// The data directory as etcd sees it.
     pub(super) inner_data_dir: PathBuf,
     /// `true` if the addresses in the member's URLs need not be the host's.
@@ -47,15 +48,18 @@ pub(crate) struct Record {
 /// The thing that an operator stops and starts to control the member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Starter {
+pub enum Starter {
+    /// A systemd unit, by its name.
     Unit(String),
+    /// A container engine.
     Container(Container),
+    /// Something that etcdr cannot identify, such as a shell.
     Unknown,
 }
 
 /// A container. Its ID is not recorded, because it changes whenever the container is created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Container {
+pub struct Container {
     pub(super) engine: Engine,
     pub(super) name: String,
     pub(super) compose: Option<Compose>,
@@ -75,7 +79,7 @@ pub(super) struct Compose {
 
 impl Record {
     /// Reads this host's record, if it has one.
-    pub(crate) fn read() -> Result<Option<Self>, Error> {
+    pub fn read() -> Result<Option<Self>, Error> {
         let path = Path::new(RECORD_PATH);
         let text = match read_text(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -150,7 +154,8 @@ impl Record {
         None
     }
 
-    pub(crate) fn to_text(&self) -> String {
+    /// Returns the record as it is stored.
+    pub fn to_text(&self) -> String {
         serde_json::to_string_pretty(self).unwrap_or_default() + "\n"
     }
 
@@ -158,17 +163,18 @@ impl Record {
         ProcessSettings::from_flags(self.settings.clone().into_iter().collect())
     }
 
-    pub(crate) fn data_dir(&self) -> PathBuf {
+    /// Returns the data directory, as a path of this host.
+    pub fn data_dir(&self) -> PathBuf {
         self.etcd_settings().data_dir()
     }
 
     /// Returns `true` if `name`, with or without `.service`, is the unit that starts the member.
-    pub(crate) fn has_unit(&self, name: &str) -> bool {
+    pub fn has_unit(&self, name: &str) -> bool {
         self.starter == Starter::Unit(format!("{}.service", name.trim_end_matches(".service")))
     }
 
     /// Returns `true` if both records are of the same member, at different times.
-    pub(crate) fn is_same_member(&self, other: &Self) -> bool {
+    pub fn is_same_member(&self, other: &Self) -> bool {
         match (&self.starter, &other.starter) {
             (Starter::Container(own), Starter::Container(other)) => {
                 own.engine == other.engine && own.name == other.name
@@ -185,7 +191,7 @@ impl Record {
     }
 
     /// Returns the record with `endpoint` as the first client URL.
-    pub(crate) fn with_endpoint(mut self, endpoint: &str) -> Self {
+    pub fn with_endpoint(mut self, endpoint: &str) -> Self {
         self.client_urls.retain(|url| url != endpoint);
         self.client_urls.insert(0, endpoint.to_owned());
         self

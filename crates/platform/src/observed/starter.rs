@@ -5,9 +5,9 @@ use std::path::Path;
 use super::cgroup::{Engine, Placement, placement};
 use super::engine::{Inspection, inspect};
 use super::record::Starter;
-use crate::platform::process::Process;
-use crate::platform::status::query;
-use crate::platform::systemd::units::service_of;
+use crate::process::Process;
+use crate::status::query;
+use crate::systemd::units::service_of;
 
 /// The label in which podman records the unit that has started a container.
 const UNIT_LABEL: &str = "PODMAN_SYSTEMD_UNIT";

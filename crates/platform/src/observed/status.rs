@@ -8,13 +8,13 @@ use etcdr_schemas::message::quote;
 
 use super::engine::{Inspection, inspect, read_log};
 use super::record::{Compose, Container, Record, Starter};
-use crate::platform::etcd_log::last_error_in_output;
-use crate::platform::instructions::quote_paths;
-use crate::platform::layout::DATABASE;
-use crate::platform::profile::ManualControl;
-use crate::platform::status::{Persistence, ProcessState, Removal, ServiceStatus, StartObstacle};
-use crate::platform::systemd::status::of_service;
-use crate::platform::systemd::units::{UnitFiles, defining_files, real};
+use crate::etcd_log::last_error_in_output;
+use crate::instructions::quote_paths;
+use crate::layout::DATABASE;
+use crate::profile::ManualControl;
+use crate::status::{Persistence, ProcessState, Removal, ServiceStatus, StartObstacle};
+use crate::systemd::status::of_service;
+use crate::systemd::units::{UnitFiles, defining_files, real};
 
 /// Returns the operator's commands. They are empty if the starter is unknown.
 pub(super) fn control_of(starter: &Starter) -> ManualControl {

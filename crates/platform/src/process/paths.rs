@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use crate::platform::mountinfo::Mount;
+use crate::mountinfo::Mount;
 
 /// The number of symbolic links that Linux follows in one path.
 const MAX_LINKS: usize = 40;
@@ -65,7 +65,7 @@ pub(crate) fn rebase(path: &Path, old: &Path, new: &Path) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::platform::mountinfo::parse_mounts;
+    use crate::mountinfo::parse_mounts;
 
     #[test]
     fn links_do_not_lead_out_of_the_root() {

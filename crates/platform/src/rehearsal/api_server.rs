@@ -7,8 +7,8 @@ use std::path::Path;
 
 use etcdr_repository::{FileContent, HostFile};
 
-use crate::platform::egress::blocked_egress_config;
-use crate::platform::kubeadm::host::StaticPod;
+use crate::egress::blocked_egress_config;
+use crate::kubeadm::host::StaticPod;
 
 /// The starts of the flags that name another service, or a credential for one.
 const OUTGOING_FLAGS: [&str; 12] = [

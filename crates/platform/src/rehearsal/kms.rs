@@ -3,15 +3,15 @@
 use std::path::{Path, PathBuf};
 
 use etcdr_repository::HostFile;
+use etcdr_setup::support::at_rest::EncryptionConfig;
 
-use crate::platform::kubeadm::host::StaticPod;
-use crate::platform::layout::{API_SERVER, ETCD};
-use crate::platform::relocation::text_of;
-use crate::support::at_rest::EncryptionConfig;
+use crate::kubeadm::host::StaticPod;
+use crate::layout::{API_SERVER, ETCD};
+use crate::relocation::text_of;
 
 /// A socket in the API server's `EncryptionConfiguration`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct KmsPlugin {
+pub struct KmsPlugin {
     socket: PathBuf,
     /// The manifest of the static pod that serves the socket.
     pub(super) manifest: Option<PathBuf>,
@@ -19,7 +19,7 @@ pub(crate) struct KmsPlugin {
 
 impl KmsPlugin {
     /// Says what a rehearsal does about the plug-in.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let socket = self.socket.display();
         match &self.manifest {
             Some(manifest) => format!(
@@ -35,7 +35,7 @@ impl KmsPlugin {
 }
 
 /// Returns the plug-ins that the API server in the saved `files` needs.
-pub(crate) fn find_kms_plugins(files: &[HostFile]) -> Vec<KmsPlugin> {
+pub fn find_kms_plugins(files: &[HostFile]) -> Vec<KmsPlugin> {
     let Some(manifest) = files.iter().find(|file| file.path.ends_with(API_SERVER)) else {
         return Vec::new();
     };

@@ -15,18 +15,15 @@ use etcdr_repository::HostFile;
 use etcdr_restore_engine::check::data_dir::is_in_use;
 use etcdr_restore_engine::durable::{self, create_dirs};
 use etcdr_restore_engine::outfile::OutFile;
+use etcdr_setup::support::wait::{EventCallback, PollTimer};
 use tokio::time::{sleep, timeout};
 
 use crate::Error;
-use crate::error::recover::RecoverError;
-use crate::platform::control::ETCD_GRACE_PERIOD;
-use crate::platform::layout::host_file_error;
-use crate::platform::process_settings::StartCommand;
-use crate::platform::program::run_program;
-use crate::platform::systemd::units::{
-    RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, Unit, replaces_template,
-};
-use crate::support::wait::{EventCallback, PollTimer};
+use crate::control::ETCD_GRACE_PERIOD;
+use crate::layout::host_file_error;
+use crate::process_settings::StartCommand;
+use crate::program::run_program;
+use crate::systemd::units::{RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, Unit, replaces_template};
 
 /// The maximum number of times that a failing etcd is started.
 const MAX_STARTS: u32 = 5;
@@ -241,7 +238,7 @@ impl UnitControl {
     }
 
     pub(crate) fn failure(&self, reason: String) -> Error {
-        RecoverError::UnitFailed { unit: self.unit.name.clone(), reason }.into()
+        Error::UnitFailed { unit: self.unit.name.clone(), reason }
     }
 }
 

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use crate::error::recover::RecoverError;
-use crate::platform::SavedFiles;
-use crate::platform::health::HostHealth;
-use crate::platform::process_settings::ProcessSettings;
-use crate::platform::systemd::units::{Unit, replaces_template};
+use crate::Error;
+use crate::SavedFiles;
+use crate::health::HostHealth;
+use crate::process_settings::ProcessSettings;
+use crate::systemd::units::{Unit, replaces_template};
 
 /// Adapts the findings about saved files to a host whose etcd runs as `unit`.
 pub(super) fn examine_files(health: &mut HostHealth, unit: &Unit, saved: Option<&SavedFiles>) {
@@ -52,11 +52,7 @@ fn saved_copy_sets_peer_urls(path: &Path, saved: Option<&SavedFiles>) -> bool {
 }
 
 /// Checks that the unit can run a restored or a new member.
-pub(super) fn check_unit(
-    unit: &Unit,
-    health: &HostHealth,
-    has_peers: bool,
-) -> Result<(), RecoverError> {
+pub(super) fn check_unit(unit: &Unit, health: &HostHealth, has_peers: bool) -> Result<(), Error> {
     let reason = if let Some(reason) = find_unusable_setting(&unit.settings, health) {
         reason
     } else if has_peers && !unit.settings.has_peer_urls() {
@@ -65,7 +61,7 @@ pub(super) fn check_unit(
     } else {
         return Ok(());
     };
-    Err(RecoverError::UnitNotReady { unit: unit.name.clone(), reason })
+    Err(Error::UnitNotReady { unit: unit.name.clone(), reason })
 }
 
 /// Returns the reason why etcd must not run a recovered member with `settings`, if there is one.

@@ -4,13 +4,13 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
 use etcdr_schemas::message::quote;
+use etcdr_setup::support::response_timeout::response_timeout;
 
 use super::properties::Properties;
-use crate::platform::instructions::quote_paths;
-use crate::platform::program::run_program;
-use crate::platform::status::{Persistence, QUERY_TIMEOUT, Removal, StartObstacle};
-use crate::platform::systemd::units::Unit;
-use crate::support::response_timeout::response_timeout;
+use crate::instructions::quote_paths;
+use crate::program::run_program;
+use crate::status::{Persistence, QUERY_TIMEOUT, Removal, StartObstacle};
+use crate::systemd::units::Unit;
 
 const PROPERTIES: &str = "LoadState,ActiveState,Result,Requires,Requisite,BindsTo,\
     ExecMainStatus,ExecStartPre,ConditionResult,ConditionTimestampMonotonic";
@@ -29,7 +29,8 @@ const SETUP_STEPS: [(u8, &str); 8] = [
     (238, "set up its state directory"),
 ];
 
-pub(crate) fn masked_unit(unit: &str) -> StartObstacle {
+/// Returns the obstacle of a unit that systemd refuses to start because it is masked.
+pub fn masked_unit(unit: &str) -> StartObstacle {
     let command = format!("systemctl unmask {0} && systemctl unmask --runtime {0}", quote(unit));
     StartObstacle {
         code: "unit_masked",
@@ -39,7 +40,8 @@ pub(crate) fn masked_unit(unit: &str) -> StartObstacle {
     }
 }
 
-pub(crate) fn missing_user(user: &str, data_dir: &Path) -> StartObstacle {
+/// Returns the obstacle of a unit whose `User=` does not exist on this host.
+pub fn missing_user(user: &str, data_dir: &Path) -> StartObstacle {
     // The ID that owns the data usually also owns its parent and etcd's keys.
     let id = format!("\"$(stat -Lc %u {})\"", quote_paths(&[data_dir]));
     StartObstacle {

@@ -1,6 +1,6 @@
 //! Reads the properties of a unit from systemd.
 
-use crate::platform::status::query;
+use crate::status::query;
 
 /// The output of `systemctl show` for one unit.
 pub(super) struct Properties(pub(super) String);

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use etcdr_node::CertificateScope;
 use etcdr_repository::{FileContent, HostFile};
 
-use crate::platform::instructions::{format_paths, quote_paths};
-use crate::platform::readdress::{contains_address, replacement_command};
-use crate::platform::relocation::{FileChanges, Move, MoveObstacle, text_of};
-use crate::platform::systemd::units::{Unit, replaces_template};
+use crate::instructions::{format_paths, quote_paths};
+use crate::readdress::{contains_address, replacement_command};
+use crate::relocation::{FileChanges, Move, MoveObstacle, text_of};
+use crate::systemd::units::{Unit, replaces_template};
 
 /// The certificates that etcd presents, each with the setting whose URLs it must match.
 const CERTIFICATES: [(&str, &str); 2] =

@@ -2,8 +2,8 @@
 
 use etcdr_repository::HostFile;
 
-use crate::platform::SavedFiles;
-use crate::platform::systemd::units::{Unit, UnitFiles, UnitProblem, UnitSearch};
+use crate::SavedFiles;
+use crate::systemd::units::{Unit, UnitFiles, UnitProblem, UnitSearch};
 
 /// Returns the etcd unit among the files that the host `host_name` saved.
 pub(crate) fn saved_unit(files: &[HostFile], host_name: &str, name: Option<&str>) -> Option<Unit> {

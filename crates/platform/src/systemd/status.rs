@@ -6,17 +6,17 @@ use std::time::Duration;
 use etcdr_node::ProcessStatus;
 use etcdr_restore_engine::LockHolder;
 use etcdr_schemas::message::quote;
+use etcdr_setup::support::response_timeout::response_timeout;
 
 use super::obstacles::{find_start_obstacle, masked_unit, missing_user};
 use super::properties::Properties;
-use crate::platform::etcd_log::last_error_in_journal;
-use crate::platform::layout::DATABASE;
-use crate::platform::program::run_program;
-use crate::platform::status::{
+use crate::etcd_log::last_error_in_journal;
+use crate::layout::DATABASE;
+use crate::program::run_program;
+use crate::status::{
     ETCD_START_TIME, ProcessState, QUERY_TIMEOUT, ServiceCommands, ServiceStatus, query,
 };
-use crate::platform::systemd::units::Unit;
-use crate::support::response_timeout::response_timeout;
+use crate::systemd::units::Unit;
 
 const PROPERTIES: &str = "LoadState,ActiveState,SubState,FreezerState,Result,NRestarts,\
     MainPID,ExecMainPID,ExecMainStatus,ExecMainStartTimestampMonotonic";

@@ -15,13 +15,14 @@ mod unit;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use files::{
-    LOCAL_UNITS_DIR, RUNTIME_UNITS_DIR, TEMPORARY_DROP_IN_PREFIX, UnitError, UnitFiles,
-    replaces_template,
-};
+pub use files::{LOCAL_UNITS_DIR, RUNTIME_UNITS_DIR, UnitFiles};
+pub(crate) use files::{TEMPORARY_DROP_IN_PREFIX, UnitError, replaces_template};
 pub use notes::{bootstrap_note, restore_note};
 pub use ports::unit_using_port;
-pub(crate) use search::{UnitProblem, UnitSearch, is_systemd_running, serves_endpoint, service_of};
+pub use search::{UnitProblem, UnitSearch};
+pub(crate) use search::{is_systemd_running, serves_endpoint, service_of};
 pub(crate) use service::{Service, defining_files};
-pub(crate) use syntax::{parse_environment_file, split_words};
-pub(crate) use unit::{Unit, missing_mount, real};
+pub(crate) use syntax::parse_environment_file;
+pub use syntax::split_words;
+pub use unit::missing_mount;
+pub(crate) use unit::{Unit, real};

@@ -5,14 +5,14 @@ use etcdr_node::{EtcdBinary, LocalCluster};
 use etcdr_repository::{Identities, keys};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::{ExitCode, TargetVersion};
+use etcdr_setup::alias;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::write_condition::ProbeWriter;
 
 use super::abort::{AbortCause, ScenarioAbort};
 use super::defects::Defect;
 use super::names;
 use super::runner::ScenarioRunner;
-use crate::setup::alias;
-use crate::setup::settings::Settings;
-use crate::setup::write_condition::ProbeWriter;
 
 /// The etcd key that is written before an upgrade.
 const TEST_KEY: &str = "/etcdr/drill";

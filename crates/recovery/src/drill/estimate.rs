@@ -10,12 +10,12 @@ use etcdr_restore_engine::plan::SLACK_PER_MEMBER;
 use etcdr_restore_engine::restore::free_space;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::units::format_bytes;
+use etcdr_setup::support::memory::available_memory_bytes;
 
 use super::abort::ScenarioAbort;
 use super::defects::Defect;
 use super::names;
 use super::request::Limits;
-use crate::support::memory::available_memory_bytes;
 
 /// The memory that an etcd member uses with an empty database.
 const IDLE_MEMBER_MEMORY_BYTES: u64 = 64 << 20;

@@ -4,6 +4,12 @@
 
 use std::path::Path;
 
+use etcdr_backup::Error as BackupError;
+use etcdr_backup::lookup::files::{
+    ClusterFiles, FetchedFile, Fetcher, FileFetchBudget, FileRepository, FoundFile, FreshnessCheck,
+    MAX_COMPARISON_TOTAL_BYTES, MAX_FILES, MAX_RECENT_FILES, configured_target_age,
+};
+use etcdr_backup::save::import;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::buckets;
@@ -19,12 +25,7 @@ use super::names;
 use super::request::{Choice, DrillRequest};
 use super::runner::ScenarioRunner;
 use crate::Error;
-use crate::lookup::files::{
-    ClusterFiles, FetchedFile, Fetcher, FileFetchBudget, FileRepository, FoundFile, FreshnessCheck,
-    MAX_COMPARISON_TOTAL_BYTES, MAX_FILES, MAX_RECENT_FILES, configured_target_age,
-};
 use crate::restore::{self, OpenedSource};
-use crate::save::import;
 
 const EXPECTED_READABLE_FILE: &str = "a readable snapshot file";
 const EXPECTED_FRESH_DATA: &str = "current cluster data in the latest file";
@@ -34,14 +35,15 @@ const EXPECTED_COMPLETE_FILE: &str = "a complete snapshot";
 pub(super) fn reject_unsupported_options(request: &DrillRequest) -> Result<(), Error> {
     use DrillScenario::{CorruptLatest, LostConfig, LostKey, StoreLoss};
     if request.defect.is_some() {
-        return Err(Error::NeedsManifest("--break".to_owned()));
+        return Err(Error::Backup(BackupError::NeedsManifest("--break".to_owned())));
     }
 
     let unsupported = [CorruptLatest, LostConfig, LostKey, StoreLoss];
     match request.scenarios.iter().find(|scenario| unsupported.contains(scenario)) {
-        Some(scenario) => {
-            Err(Error::NeedsManifest(format!("scenario {}", serde_json::json!(scenario))))
-        }
+        Some(scenario) => Err(Error::Backup(BackupError::NeedsManifest(format!(
+            "scenario {}",
+            serde_json::json!(scenario)
+        )))),
         None => Ok(()),
     }
 }
@@ -212,7 +214,7 @@ impl ScenarioRunner<'_> {
 }
 
 /// Converts an error from opening a file into an abort. Corruption fails the content check.
-fn file_open_abort(error: Error) -> ScenarioAbort {
+fn file_open_abort(error: etcdr_backup::Error) -> ScenarioAbort {
     match ScenarioAbort::from_error(names::OPENED, EXPECTED_READABLE_FILE, &error) {
         abort if abort.cause == AbortCause::Backup => {
             ScenarioAbort::from_error(names::CONTENT, EXPECTED_COMPLETE_FILE, &error)

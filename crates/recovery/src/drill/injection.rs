@@ -15,13 +15,13 @@ use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::{Error, Result, buckets};
 use etcdr_schemas::{NoProgress, Revision};
+use etcdr_setup::support::stop::StopFlag;
 
 use super::abort::ScenarioAbort;
 use super::defects::Defect;
 use super::names;
 use super::runner::{RestoredCluster, ScenarioRunner, database_path};
 use crate::restore;
-use crate::support::stop::StopFlag;
 
 /// The number of most recent records to keep while searching for a live one.
 const MAX_CANDIDATE_RECORDS: usize = 64;

@@ -1,13 +1,13 @@
 //! Looks for the files that the restored data needs, while no etcd has its database open.
 
+use etcdr_backup::save::host_files::needs::{self, Provision, provide_needs};
+use etcdr_platform::server_token::BootstrapKeys;
+use etcdr_platform::snapshot_files::SavedFileSearch;
 use etcdr_schemas::Revision;
 
 use super::abort::ScenarioAbort;
 use super::expected::open_records;
 use super::runner::{NeededFiles, ScenarioRunner, database_path};
-use crate::platform::server_token::BootstrapKeys;
-use crate::platform::snapshot_files::SavedFileSearch;
-use crate::save::host_files::needs::{self, Provision};
 
 impl ScenarioRunner<'_> {
     pub(super) async fn find_needed_files(
@@ -30,7 +30,7 @@ impl ScenarioRunner<'_> {
             return Ok(unsearched);
         }
 
-        Ok(match search.provide(unsearched.needs.clone(), revision, scan).await {
+        Ok(match provide_needs(search, unsearched.needs.clone(), revision, scan).await {
             Ok(Provision { missing, unchecked, has_host_files, .. }) => {
                 NeededFiles { missing, unchecked, has_host_files, ..unsearched }
             }

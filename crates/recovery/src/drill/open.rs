@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_server::ApiServer;
+use etcdr_backup::archive::BuiltPoint;
+use etcdr_backup::lookup::{Resolver, Source};
 use etcdr_node::{ClusterOptions, LocalCluster, MemberSpec, socket_peer_url};
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::bolt::patch::{Patch, apply};
@@ -26,8 +28,6 @@ use super::request::{Caller, EtcdChoice};
 use super::runner::database_path;
 use super::sandbox::{Sandbox, clean};
 use crate::Error;
-use crate::archive::BuiltPoint;
-use crate::lookup::{Resolver, Source};
 use crate::restore::open_unconfirmed;
 
 mod api_server;
@@ -184,8 +184,8 @@ fn extend_leases_and_disable_auth(path: &Path) -> etcdr_restore_engine::Result<u
 }
 
 impl Error {
-    /// Creates an [`Error::Unfit`] from a description of the problem and advice on fixing it.
+    /// Creates the error of a sandbox or an API server that is unfit for a recovery point.
     fn unfit(problem: impl Into<String>, advice: impl Into<Message>) -> Self {
-        Self::Unfit { what: problem.into(), next: advice.into() }
+        etcdr_backup::Error::Unfit { what: problem.into(), next: advice.into() }.into()
     }
 }

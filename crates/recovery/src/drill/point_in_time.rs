@@ -4,21 +4,23 @@
 //! then restored like a snapshot.
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::Error as BackupError;
+use etcdr_backup::archive::{Finder, FoundPoint, WrittenPoint};
+use etcdr_backup::lookup::{BuildOptions, Purpose, Query};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::plan::RestoreOptions;
 use etcdr_schemas::manifest::{HashKv, Manifest};
 use etcdr_schemas::report::{DrillStage, History};
 use etcdr_schemas::stream::StreamHash;
+use etcdr_setup::OperationError as _;
+use etcdr_setup::trust::memory::Memory;
 
 use super::abort::ScenarioAbort;
 use super::runner::{ResolvedPoint, ScenarioRunner};
 use super::{expected, names};
 use crate::Error;
-use crate::archive::{Finder, FoundPoint, WrittenPoint};
-use crate::lookup::{BuildOptions, Purpose, Query};
 use crate::restore::{self, OpenedSource, Restorable};
-use crate::setup::trust::memory::Memory;
 
 /// The `expected` text of the check that the requested point in time is available.
 const EXPECTED_POINT_AVAILABLE: &str = "an available recovery point";
@@ -41,7 +43,7 @@ impl ScenarioRunner<'_> {
             self.recovery_point_finder(now).with_memory(Memory::from_settings(self.settings));
 
         let result = match query.find(&finder_with_state, &mut notices).await {
-            Err(error @ Error::Gone { .. }) if self.request.fallback => {
+            Err(error @ BackupError::Gone { .. }) if self.request.fallback => {
                 self.checks.record_warning(
                     names::OPENED,
                     EXPECTED_POINT_AVAILABLE,
@@ -108,7 +110,9 @@ impl ScenarioRunner<'_> {
             opened = Box::pin(restore::open(&finder, Restorable::Revision(point, build))).await;
         }
         let is_hash_mismatch = |error: &Error| match error {
-            Error::Damaged { source, .. } => matches!(**source, Error::Differs { .. }),
+            Error::Backup(BackupError::Damaged { source, .. }) => {
+                matches!(**source, BackupError::Differs { .. })
+            }
             _ => false,
         };
         let (opened, built) = opened.map_err(|error| {
@@ -174,7 +178,7 @@ impl ScenarioRunner<'_> {
 /// disappeared, the backup is bad.
 pub(super) fn missing_recovery_point_abort(error: &Error) -> ScenarioAbort {
     match error {
-        Error::Gone { .. } => {
+        Error::Backup(BackupError::Gone { .. }) => {
             ScenarioAbort::bad_backup(names::OPENED, EXPECTED_POINT_AVAILABLE, error.to_string())
         }
         _ => ScenarioAbort::from_error(names::OPENED, EXPECTED_POINT_AVAILABLE, error),

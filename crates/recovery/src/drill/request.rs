@@ -9,10 +9,10 @@ use etcdr_node::{ChildStarter, EtcdBinary};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::DrillScenario;
 use etcdr_schemas::{ClusterName, Progress, TargetVersion};
+use etcdr_setup::Clock;
+use etcdr_setup::support::stop::StopFlag;
 
 use super::defects::Defect;
-use crate::Clock;
-use crate::support::stop::StopFlag;
 
 /// The options of a drill.
 #[derive(Debug, Clone)]

@@ -5,6 +5,10 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive::{PointName, WrittenPoint};
+use etcdr_backup::lookup::Stored;
+use etcdr_backup::lookup::data_loss::{Backups, potential_data_loss};
+use etcdr_backup::lookup::files::FetchedFile;
 use etcdr_node::{Client, EtcdBinary};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::check::Records;
@@ -16,6 +20,8 @@ use etcdr_schemas::report::{DrillRpo, DrillStage, DrilledSnapshot, RestoreReceip
 use etcdr_schemas::{
     Diagnose, ExitCode, HasNotices as _, Notice, NoticeKind, NoticeLevel, SnapshotId, TargetVersion,
 };
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::trust::memory::Memory;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
@@ -31,12 +37,7 @@ use super::runner::{
 };
 use super::{expected, names};
 use crate::Error;
-use crate::archive::{PointName, WrittenPoint};
-use crate::lookup::Stored;
-use crate::lookup::data_loss::{Backups, potential_data_loss};
-use crate::lookup::files::FetchedFile;
 use crate::restore::{self, OpenedSource, Restorable};
-use crate::setup::trust::memory::Memory;
 
 /// The note on the hash check of a recovery point that has no recorded `HashKV`.
 const NO_RECORDED_HASH_NOTE: &str = "the data was compared only with the archived changes, because \
@@ -260,7 +261,9 @@ impl ScenarioRunner<'_> {
         };
         let point = match self.resolve_recovery_point(&name, now).await {
             Ok(point) => Arc::new(point),
-            Err(error @ Error::Repository(_)) => return Err(failed_open_abort(&name, &error)),
+            Err(error @ Error::Setup(SetupError::Repository(_))) => {
+                return Err(failed_open_abort(&name, &error));
+            }
             Err(error) => return Err(missing_recovery_point_abort(&error)),
         };
         if id.is_none() {

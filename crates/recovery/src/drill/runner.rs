@@ -4,6 +4,10 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etcdr_backup::archive::FoundPoint;
+use etcdr_backup::lookup::Stored;
+use etcdr_backup::lookup::files::{FetchedFile, FileRepository};
+use etcdr_backup::save::host_files::needs::Need;
 use etcdr_node::{EtcdBinary, socket_peer_url};
 use etcdr_repository::{Identities, Repository, SnapshotName};
 use etcdr_restore_engine::check::Records;
@@ -12,6 +16,7 @@ use etcdr_restore_engine::plan::{Bump, RestoreOptions, Target};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{DrillRpo, DrilledSnapshot, RestoreReceipt};
 use etcdr_schemas::{Notice, Progress, TargetVersion};
+use etcdr_setup::settings::Settings;
 use tokio::task::spawn_blocking;
 
 use super::abort::ScenarioAbort;
@@ -21,11 +26,6 @@ use super::expected::KeyCounts;
 use super::names;
 use super::request::{Caller, Choice, DrillRequest};
 use super::steps::StageTimer;
-use crate::archive::FoundPoint;
-use crate::lookup::Stored;
-use crate::lookup::files::{FetchedFile, FileRepository};
-use crate::save::host_files::needs::Need;
-use crate::setup::settings::Settings;
 
 /// A recovery point in the repository, with the notices about its choice.
 pub(super) struct ResolvedPoint {
@@ -173,7 +173,7 @@ impl ScenarioRunner<'_> {
 
 /// Returns the path of the database in a data directory.
 pub(super) fn database_path(data_dir: &Path) -> PathBuf {
-    data_dir.join(crate::platform::layout::DATABASE)
+    data_dir.join(etcdr_platform::layout::DATABASE)
 }
 
 /// Creates the abort for a blocking task that panicked or was canceled.

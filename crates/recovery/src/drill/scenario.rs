@@ -2,10 +2,15 @@
 
 use std::path::Path;
 
+use etcdr_backup::lookup::files::FileRepository;
 use etcdr_node::EtcdBinary;
+use etcdr_platform::detect::own_data_dir;
+use etcdr_platform::observed::find_copyable_etcd;
 use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::report::DrillScenario;
 use etcdr_schemas::{Message, message};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 use tokio::time::timeout;
 
 use super::abort::ScenarioAbort;
@@ -18,11 +23,6 @@ use super::restoration::time_limit_abort;
 use super::runner::{ScenarioObservations, ScenarioRunner};
 use super::sandbox::Sandbox;
 use super::steps::StageTimer;
-use crate::lookup::files::FileRepository;
-use crate::platform::detect::own_data_dir;
-use crate::platform::observed::find_copyable_etcd;
-use crate::setup::settings::Settings;
-use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 
 /// The inputs that all scenarios of a drill share.
 #[derive(Clone, Copy)]

@@ -3,17 +3,17 @@
 
 use std::sync::Arc;
 
+use etcdr_backup::Error;
+use etcdr_backup::archive::BuiltPoint;
+use etcdr_backup::verify::restorable::{require_intact, require_intact_output};
+use etcdr_backup::verify::{self, VerifyOptions};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{Level, VerifyReport};
+use etcdr_setup::support::stop::StoppableProgress;
 
 use super::abort::ScenarioAbort;
 use super::names;
 use super::runner::{EXPECTED_INTACT_SNAPSHOT, ScenarioRunner};
-use crate::Error;
-use crate::archive::BuiltPoint;
-use crate::support::stop::StoppableProgress;
-use crate::verify::restorable::{require_intact, require_intact_output};
-use crate::verify::{self, VerifyOptions};
 
 /// The `expected` text of the check on the database of a point in time.
 const EXPECTED_VALID_DATABASE: &str = "a valid database";

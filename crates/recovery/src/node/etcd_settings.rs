@@ -6,10 +6,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::process_settings::ProcessSettings;
 use etcdr_schemas::config::{FlagValue, NodeConfig, Problem};
 use serde_json::{Map, Value};
-
-use crate::platform::process_settings::ProcessSettings;
 
 /// The etcd settings that the supervisor rejects, each with the reason or the alternative.
 const FORBIDDEN_SETTINGS: [(&str, &str); 8] = [

@@ -8,6 +8,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::member_record::{Disk, MemberRecord};
 use etcdr_restore_engine::check::data_dir::{self, DataDir};
 use etcdr_restore_engine::check::v2_store::v2_keys_warning;
 use etcdr_restore_engine::{Error as EngineError, findings, local};
@@ -17,7 +18,6 @@ use etcdr_schemas::{
 };
 
 use super::etcd_settings::EtcdSettings;
-use crate::platform::member_record::{Disk, MemberRecord};
 
 /// The name of the marker file in the data directory that identifies its disk.
 const DISK_MARKER_FILE: &str = ".etcdr-disk";

@@ -6,17 +6,17 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use etcdr_backup::archive::{BuiltPoint, Finder};
+use etcdr_backup::lookup::{BuildOptions, Purpose, Query, Stored};
+use etcdr_backup::save::import::{self, ImportRequest};
 use etcdr_repository::unpack;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
 use etcdr_schemas::{Notice, Progress, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::{Clock, trust};
 
-use crate::archive::{BuiltPoint, Finder};
-use crate::lookup::{BuildOptions, Purpose, Query, Stored};
-use crate::save::import::{self, ImportRequest};
-use crate::setup::settings::Settings;
-use crate::setup::trust;
-use crate::{Clock, Error};
+use crate::Error;
 
 /// The inputs for saving a point in time from the change archive as a snapshot.
 pub struct PointInTimeImport<'a> {

@@ -11,6 +11,9 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::Error as BackupError;
+use etcdr_backup::archive::Finder;
+use etcdr_backup::lookup::{Query, Stored, find_snapshot, select_repository};
 use etcdr_repository::{Identities, Repository, SnapshotName, WriteCondition};
 use etcdr_restore_engine::durable;
 use etcdr_restore_engine::membership::InitialCluster;
@@ -22,18 +25,17 @@ use etcdr_schemas::{
     ClusterId, ClusterName, HasNotices as _, MemberId, NoProgress, Notice, NoticeKind, NoticeLevel,
     SnapshotId, Subcommand, message,
 };
+use etcdr_setup::Clock;
+use etcdr_setup::support::skipped::is_about_skipped_data;
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_setup::trust::memory::Memory;
 use futures_util::future::join_all;
 
 use super::etcd_settings::EtcdSettings;
 use super::point_import::PointInTimeImport;
 use super::survivor::Survivor;
-use crate::archive::Finder;
-use crate::lookup::{Query, Stored, find_snapshot, select_repository};
+use crate::Error;
 use crate::restore::{self, PlannedRestore, Restorable};
-use crate::setup::trust::memory::Memory;
-use crate::support::skipped::is_about_skipped_data;
-use crate::support::stop::StopFlag;
-use crate::{Clock, Error};
 
 /// A recovery plan that the operator has not confirmed yet.
 #[derive(Debug)]
@@ -265,8 +267,8 @@ impl ProposalRequest<'_> {
                 self.folding.save_as_snapshot(finder, query, notices).await
             }
             Ok(_) => Ok(latest),
-            Err(error @ Error::AmbiguousName(_)) => return Err(error),
-            Err(error) => Err(error),
+            Err(error @ BackupError::AmbiguousName(_)) => return Err(error.into()),
+            Err(error) => Err(error.into()),
         };
         lookup_notices.retain(|notice| is_about_skipped_data(notice) && !notices.contains(notice));
         notices.extend(lookup_notices);

@@ -7,9 +7,9 @@ use std::time::Duration;
 use etcdr_node::{Client, ConnectOptions};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{RaftIndex, Revision, Term};
+use etcdr_setup::support::response_timeout::response_timeout;
 
 use crate::restore::members::read_without_login;
-use crate::support::response_timeout::response_timeout;
 
 /// The maximum time to wait for a member's status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);

@@ -5,17 +5,18 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etcdr_backup::archive::BuiltPoint;
+use etcdr_backup::export::{Destination, Exported, local_file};
+use etcdr_backup::lookup::{Choice, Resolver, Source};
+use etcdr_platform::layout::DATABASE;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, RestoreOptions, Target};
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::Clock;
+use etcdr_setup::support::stop::StopFlag;
 
 use super::open_source;
-use crate::archive::BuiltPoint;
-use crate::export::{Destination, Exported, local_file};
-use crate::lookup::{Choice, Resolver, Source};
-use crate::platform::layout::DATABASE;
-use crate::support::stop::StopFlag;
-use crate::{Clock, Error};
+use crate::Error;
 
 /// A private directory that is deleted when it is dropped.
 struct ScratchDir(PathBuf);

@@ -2,18 +2,18 @@
 
 use std::path::{Path, PathBuf};
 
+use etcdr_backup::lookup::files::FetchedFile;
+use etcdr_backup::lookup::{database_path, wal_notices};
 use etcdr_repository::{Identities, unpack};
 use etcdr_restore_engine::check::v2_store::v2_keys_beside;
 use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::restore::SourceBytes;
 use etcdr_restore_engine::stream::RestoreSource;
 use etcdr_schemas::{Notice, SnapshotId};
+use etcdr_setup::support::file_stamp::FileStamp;
 use tokio::task::spawn_blocking;
 
 use super::{Error, OpenedSource, SnapshotChunks};
-use crate::lookup::files::FetchedFile;
-use crate::lookup::{database_path, wal_notices};
-use crate::support::file_stamp::FileStamp;
 
 /// Opens a snapshot file or a copy of `member/snap/db`, either of which may be compressed, or the
 /// data directory of a stopped member. If `skip_hash_check` is set, the checksum at the end of the
@@ -71,7 +71,7 @@ async fn open_labeled_file(
 ///
 /// # Errors
 /// Fails in the same cases as [`open_file`].
-pub(crate) async fn open_fetched(
+pub async fn open_fetched(
     fetched: &FetchedFile,
     skip_hash_check: bool,
 ) -> Result<OpenedSource, Error> {

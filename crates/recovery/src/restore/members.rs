@@ -3,6 +3,10 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use etcdr_backup::lookup::records::RecordEvidence;
+use etcdr_backup::save::health::{
+    MAX_CLIENT_URLS, ReachError, ReachableMember, probe_endpoint, probe_member, reported_alarms,
+};
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics};
 use etcdr_restore_engine::kubernetes::Object;
 use etcdr_schemas::address::{Address, host_of, is_loopback_url};
@@ -10,20 +14,15 @@ use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
+use etcdr_setup::support::peer_addresses::{Overlap, PeerAddresses};
+use etcdr_setup::support::response_timeout::response_timeout;
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
-
-use crate::lookup::records::RecordEvidence;
-use crate::save::health::{
-    MAX_CLIENT_URLS, ReachError, ReachableMember, probe_endpoint, probe_member, reported_alarms,
-};
-use crate::support::peer_addresses::{Overlap, PeerAddresses};
-use crate::support::response_timeout::response_timeout;
 
 /// The etcd key of the `kube-system` namespace, whose UID identifies a Kubernetes cluster. etcd's
 /// cluster ID is not enough, because a host that loses its data bootstraps an empty cluster with
 /// the same ID.
-pub(crate) const KUBE_SYSTEM_KEY: &str = "/registry/namespaces/kube-system";
+pub const KUBE_SYSTEM_KEY: &str = "/registry/namespaces/kube-system";
 
 /// The maximum number of members in a merged member list.
 const MAX_MERGED_MEMBERS: usize = 32;
@@ -34,24 +33,31 @@ const GIVEN_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The status that a member reports about itself and its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MemberStatus {
-    pub(crate) cluster_id: ClusterId,
-    pub(crate) member_id: MemberId,
-    pub(crate) revision: Revision,
-    pub(crate) raft_term: Term,
-    pub(crate) raft_index: RaftIndex,
+pub struct MemberStatus {
+    /// The etcd cluster that it belongs to.
+    pub cluster_id: ClusterId,
+    /// The ID of the member that responded.
+    pub member_id: MemberId,
+    /// The cluster's revision if the member has quorum, and otherwise its own.
+    pub revision: Revision,
+    /// Its current Raft term.
+    pub raft_term: Term,
+    /// The index of its last committed Raft entry.
+    pub raft_index: RaftIndex,
     /// The UID of the `kube-system` namespace, or `None` if it cannot be read.
-    pub(crate) cluster_uid: Option<String>,
-    pub(crate) alarms: Vec<Alarm>,
-    pub(crate) members: Vec<Member>,
+    pub cluster_uid: Option<String>,
+    /// The active alarms.
+    pub alarms: Vec<Alarm>,
+    /// Its member list, which is empty if the query failed.
+    pub members: Vec<Member>,
     /// The result of looking up samples of the backups in this member.
-    pub(crate) records: RecordEvidence,
+    pub records: RecordEvidence,
 }
 
 /// The state of a member, as seen from this host. Only `ConnectionRefused` and `Unreachable`
 /// suggest that the member is down.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum MemberState {
+pub enum MemberState {
     /// The member serves linearizable reads.
     Serving(MemberStatus),
     /// The member responds, but has no quorum.
@@ -72,7 +78,7 @@ pub(crate) enum MemberState {
 
 impl MemberState {
     /// Returns the member's status if it responds, with or without quorum.
-    pub(crate) const fn status(&self) -> Option<&MemberStatus> {
+    pub const fn status(&self) -> Option<&MemberStatus> {
         match self {
             Self::Serving(status) | Self::NoQuorum(status) => Some(status),
             _ => None,
@@ -80,7 +86,7 @@ impl MemberState {
     }
 
     /// Returns the member's revision, if it is running and shows it.
-    pub(crate) const fn revision(&self) -> Option<Revision> {
+    pub const fn revision(&self) -> Option<Revision> {
         match self {
             Self::Serving(status) | Self::NoQuorum(status) => Some(status.revision),
             Self::NoLogin(revision) => Some(*revision),
@@ -89,13 +95,13 @@ impl MemberState {
     }
 
     /// Returns the member's status if it serves linearizable reads.
-    pub(crate) const fn status_if_serving(&self) -> Option<&MemberStatus> {
+    pub const fn status_if_serving(&self) -> Option<&MemberStatus> {
         if let Self::Serving(status) = self { Some(status) } else { None }
     }
 
     /// Returns the state of the member's data if the member responds. A member without quorum may
     /// lag, and may not have applied the entries that its Raft index counts.
-    pub(crate) fn lineage_state(&self) -> Option<State> {
+    pub fn lineage_state(&self) -> Option<State> {
         let status = self.status()?;
         let is_serving = self.status_if_serving().is_some();
         let raft_index = is_serving.then_some(status.raft_index);
@@ -107,17 +113,17 @@ impl MemberState {
     }
 
     /// Returns `true` if a process is listening on the member's port.
-    pub(crate) const fn is_running(&self) -> bool {
+    pub const fn is_running(&self) -> bool {
         !matches!(self, Self::ConnectionRefused | Self::Unreachable)
     }
 
     /// Returns `true` if the member is running, and may lack only a leader.
-    pub(crate) const fn may_be_electing(&self) -> bool {
+    pub const fn may_be_electing(&self) -> bool {
         matches!(self, Self::NoQuorum(_) | Self::NoLogin(_) | Self::NotReady)
     }
 
     /// Returns the stable code that identifies this state in reports.
-    pub(crate) const fn code(&self) -> &'static str {
+    pub const fn code(&self) -> &'static str {
         match self {
             Self::Serving(_) => "serving",
             Self::NoQuorum(_) => "no_quorum",
@@ -129,7 +135,7 @@ impl MemberState {
     }
 
     /// Returns a phrase such as "is serving", to follow the member's name in a sentence.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Self::Serving(_) => "is serving".to_owned(),
             Self::NoQuorum(_) => "is running without quorum".to_owned(),
@@ -143,28 +149,30 @@ impl MemberState {
 
 /// A member on another host, with its observed state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Peer {
-    pub(crate) member: Member,
-    pub(crate) state: MemberState,
+pub struct Peer {
+    /// Its entry in a member list.
+    pub member: Member,
+    /// What its ports and its responses show.
+    pub state: MemberState,
     /// `true` if the member is no longer part of the cluster. A restore removes all other members.
-    pub(crate) is_former_member: bool,
+    pub is_former_member: bool,
 }
 
 impl Peer {
     /// Returns the client URL at which the member was observed, or an empty string if it has none.
-    pub(crate) fn client_url(&self) -> &str {
+    pub fn client_url(&self) -> &str {
         self.member.client_urls.first().map_or("", String::as_str)
     }
 }
 
 /// Returns `true` if two members share a peer URL, and so run on the same host. Names are not
 /// compared, because a clone at other addresses may use the same names.
-pub(crate) fn is_same_host(first: &Member, second: &Member) -> bool {
+pub fn is_same_host(first: &Member, second: &Member) -> bool {
     first.peer_urls.iter().any(|url| second.peer_urls.contains(url))
 }
 
 /// Merges member lists, keeping the first entry for each host.
-pub(crate) fn merge_member_lists(listed: impl IntoIterator<Item = Member>) -> Vec<Member> {
+pub fn merge_member_lists(listed: impl IntoIterator<Item = Member>) -> Vec<Member> {
     let mut merged: Vec<Member> = Vec::new();
     // Skip members without a name, because they have never started.
     for member in listed.into_iter().filter(|member| !member.name.is_empty()) {
@@ -179,7 +187,7 @@ pub(crate) fn merge_member_lists(listed: impl IntoIterator<Item = Member>) -> Ve
 
 /// Queries the state of all `members` concurrently, at each of their client URLs. `known` has the
 /// addresses of every member that is queried, here or elsewhere.
-pub(crate) async fn query_peers(
+pub async fn query_peers(
     connect: &ConnectOptions,
     members: Vec<Member>,
     known: &PeerAddresses,
@@ -218,7 +226,7 @@ fn assumed_client_urls(member: &Member, endpoint: &str) -> Vec<String> {
 /// Returns the options for querying this host's member, whose database lists `members`. A member
 /// without quorum may not respond at all, so the wait is short if the operator has given up the
 /// hosts that a quorum needs.
-pub(crate) fn own_probe_options(
+pub fn own_probe_options(
     connect: &ConnectOptions,
     members: &[Member],
     given_up: &[String],
@@ -234,9 +242,7 @@ pub(crate) fn own_probe_options(
 }
 
 /// Returns the name and the peer URLs of each member that accepts connections only from clients.
-pub(crate) async fn find_blocked_peer_urls(
-    peers: impl Iterator<Item = &Peer>,
-) -> Vec<(String, String)> {
+pub async fn find_blocked_peer_urls(peers: impl Iterator<Item = &Peer>) -> Vec<(String, String)> {
     let check = async |member: &Member| {
         let is_open = |urls| is_any_port_open(urls, TCP_CONNECT_TIMEOUT);
         // etcd opens its peer port first and closes it last, but it may be restarting.
@@ -326,7 +332,7 @@ fn remote_urls(member: &Member) -> Vec<String> {
 }
 
 /// Queries the state of the member at `connect.endpoint`.
-pub(crate) async fn query_member_state(connect: &ConnectOptions) -> MemberState {
+pub async fn query_member_state(connect: &ConnectOptions) -> MemberState {
     // Without certificates, the client fails before it connects, so check the port separately.
     match state_if_port_closed(&connect.endpoint, TCP_CONNECT_TIMEOUT).await {
         Some(state) => state,
@@ -436,7 +442,7 @@ async fn cluster_uid(client: &Client) -> Option<String> {
 }
 
 /// Returns the UID of a stored Kubernetes object, or `None` if the object is encrypted.
-pub(crate) fn object_uid(value: &[u8]) -> Option<String> {
+pub fn object_uid(value: &[u8]) -> Option<String> {
     Some(Object::plain(b"", value).metadata().uid.clone()).filter(|uid| !uid.is_empty())
 }
 

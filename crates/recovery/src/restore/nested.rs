@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use etcdr_platform::layout::DATABASE;
 use etcdr_schemas::report::RestorePlan;
 
 use crate::error::restore::RestoreRefusal;
-use crate::platform::layout::DATABASE;
 
 /// The names that images and packages give a data directory. etcd's own default is `NAME.etcd`.
 /// A directory with another name is more likely a copy.

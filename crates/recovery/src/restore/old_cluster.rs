@@ -8,28 +8,27 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::list::timeline;
+use etcdr_backup::save::health::MAX_CLIENT_URLS;
 use etcdr_node::ConnectOptions;
+use etcdr_platform::detect::{is_data_dir_of_this_host, saved_member};
+use etcdr_platform::saved::{find_saved_tls_files, use_saved_tls_files};
+use etcdr_platform::{LocalControlPlane, SavedFiles};
 use etcdr_repository::HostFile;
 use etcdr_restore_engine::facts::FormerMember;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::restore::old_member;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId, Notice, NoticeKind, Revision};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::peer_addresses::{Overlap, PeerAddresses};
+use etcdr_setup::support::response_timeout::response_timeout;
 use futures_util::future::join_all;
 
 use super::PlannedRestore;
 use super::members::{MemberState, MemberStatus, query_member_state};
 use super::revision::was_restored_after_revision;
-use crate::Error;
 use crate::error::restore::{RestoreRefusal, ServingCluster, ServingState};
-use crate::list::timeline;
-use crate::platform::detect::{is_data_dir_of_this_host, saved_member};
-use crate::platform::saved::{find_saved_tls_files, use_saved_tls_files};
-use crate::platform::{LocalControlPlane, SavedFiles};
-use crate::save::health::MAX_CLIENT_URLS;
-use crate::setup::settings::Settings;
-use crate::support::peer_addresses::{Overlap, PeerAddresses};
-use crate::support::response_timeout::response_timeout;
 
 /// The time that the old members have to respond.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -78,7 +77,7 @@ pub async fn check_stopped(
     planned: &PlannedRestore,
     is_staged: bool,
     settings: &Settings,
-    new_file: &(dyn Fn() -> Result<OutFile, Error> + Sync),
+    new_file: &(dyn Fn() -> Result<OutFile, etcdr_backup::Error> + Sync),
     now: DateTime<Utc>,
 ) -> Result<Option<Notice>, RestoreRefusal> {
     let mut old = OldCluster::read(planned, is_staged);
@@ -380,10 +379,10 @@ async fn has_loss_alarm(settings: &Settings, now: DateTime<Utc>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use etcdr_backup::lookup::records::RecordEvidence;
     use etcdr_schemas::{RaftIndex, Term};
 
     use super::*;
-    use crate::lookup::records::RecordEvidence;
 
     const OLD: u64 = 1;
     const NEW: u64 = 2;

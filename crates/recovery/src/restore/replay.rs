@@ -4,6 +4,8 @@ use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etcdr_backup::archive::{BuiltPoint, MakeFile};
+use etcdr_backup::lookup::{Choice, Resolver, Source};
 use etcdr_repository::unpack;
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::v2_store::v2_keys_warning;
@@ -21,19 +23,17 @@ use etcdr_restore_engine::wal::survey::{Damage, Survey};
 use etcdr_schemas::lineage::Relation;
 use etcdr_schemas::report::{History, RejectedBase, Salvage, SalvageBase, StopReason};
 use etcdr_schemas::{Notice, NoticeKind, Progress, Sha256Digest};
+use etcdr_setup::support::skipped::SkippedData;
 use tokio::task::spawn_blocking;
 
 use super::file::open_database;
 use super::{OpenedSource, open_unconfirmed};
 use crate::Error;
-use crate::archive::{BuiltPoint, MakeFile};
-use crate::lookup::{Choice, Resolver, Source};
 use crate::salvage::backups::NewestBackups;
 use crate::salvage::base_selection::ReplayBaseSelection;
 use crate::salvage::member_dir::MemberDir;
 use crate::salvage::plan::ReplayPlan;
 use crate::salvage::{ReplayOptions, notices, select_base_database};
-use crate::support::skipped::SkippedData;
 
 const WRITE_BUFFER_BYTES: usize = 1 << 20;
 

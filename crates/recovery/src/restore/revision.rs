@@ -3,17 +3,17 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use etcdr_platform::detect::is_data_dir_of_this_host;
 use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, Target};
 use etcdr_restore_engine::restore::{old_member, receipt_paths};
 use etcdr_schemas::report::RestorePlan;
 use etcdr_schemas::{Notice, NoticeKind, Revision, Subcommand, SuggestedCommand};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::state::read_json;
+use etcdr_setup::support::response_timeout::response_timeout;
 use serde_json::Value;
 
 use crate::error::restore::RestoreRefusal;
-use crate::platform::detect::is_data_dir_of_this_host;
-use crate::setup::settings::Settings;
-use crate::setup::state::read_json;
-use crate::support::response_timeout::response_timeout;
 
 /// The timeout for listing the snapshots. A file can be restored while the repository is down.
 const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -128,6 +128,6 @@ fn restore_file_command(plan: &RestorePlan) -> SuggestedCommand {
 /// A restore raises the revision by a margin that ordinary writes cannot add during a recovery. The
 /// result is therefore `false` for the old cluster, for an earlier restore and for an empty
 /// cluster.
-pub(crate) fn was_restored_after_revision(revision: Revision, seed_revision: Revision) -> bool {
+pub fn was_restored_after_revision(revision: Revision, seed_revision: Revision) -> bool {
     revision.0.saturating_sub(seed_revision.0) >= DEFAULT_BUMP_MARGIN / 2
 }

@@ -4,25 +4,25 @@ use std::path::Path;
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use etcdr_repository::{Error as RepositoryError, Identities, SnapshotName};
-use etcdr_schemas::{
-    Diagnose as _, ExitCode, NoProgress, Notice, NoticeKind, Progress, SnapshotId,
+use etcdr_backup::Error as BackupError;
+use etcdr_backup::archive::{BuiltPoint, Finder, FoundPoint, PointName};
+use etcdr_backup::lookup::files::{
+    ClusterFiles, DataOrder, Fetcher, FileFetchBudget, FileRepository, MAX_COMPARISON_TOTAL_BYTES,
+    MAX_FILES, MAX_RECENT_FILES,
 };
+use etcdr_backup::lookup::{
+    BuildOptions, Choice, Query, Resolver, Source, Stored, base_snapshot_warnings,
+};
+use etcdr_repository::{Error as RepositoryError, Identities, SnapshotName};
+use etcdr_schemas::diagnose::find_error;
+use etcdr_schemas::{Diagnose, ExitCode, NoProgress, Notice, NoticeKind, Progress, SnapshotId};
+use etcdr_setup::settings::Settings;
 
 use super::{
     OpenedSource, open_fetched, open_file, open_stored_snapshot, open_written_point_in_time,
     previous_snapshot,
 };
 use crate::Error;
-use crate::archive::{BuiltPoint, Finder, FoundPoint, PointName};
-use crate::lookup::files::{
-    ClusterFiles, DataOrder, Fetcher, FileFetchBudget, FileRepository, MAX_COMPARISON_TOTAL_BYTES,
-    MAX_FILES, MAX_RECENT_FILES,
-};
-use crate::lookup::{
-    BuildOptions, Choice, Query, Resolver, Source, Stored, base_snapshot_warnings,
-};
-use crate::setup::settings::Settings;
 
 /// Data in a repository that has been chosen already.
 #[derive(Clone, Copy)]
@@ -140,13 +140,15 @@ impl Fallback {
     pub async fn step_back(
         &mut self,
         settings: &Settings,
-        error: &Error,
+        error: &(dyn Diagnose + Sync + 'static),
         scratch: &Path,
         now: DateTime<Utc>,
     ) -> Result<bool, Error> {
         let is_damaged = error.exit_code() == ExitCode::Damaged;
+        let cause = find_error(error);
+        let is_gone = matches!(cause, Some(BackupError::Gone { .. }));
         // Do not fall back from a point in time that never existed, because it may be a typo.
-        let has_existed = self.name.is_now() || matches!(error, Error::Gone { .. });
+        let has_existed = self.name.is_now() || is_gone;
         if !(is_damaged || has_existed && error.exit_code() == ExitCode::NotCovered) {
             return Ok(false);
         }
@@ -166,13 +168,15 @@ impl Fallback {
             );
         }
 
-        if let Error::NotCovered { before: Some(before), .. }
-        | Error::DamagedSegment { before: Some(before), .. }
-        | Error::Gone { before: Some(before), .. } = error
+        if let Some(
+            BackupError::NotCovered { before: Some(before), .. }
+            | BackupError::DamagedSegment { before: Some(before), .. }
+            | BackupError::Gone { before: Some(before), .. },
+        ) = cause
             && has_existed
         {
-            let pinned = match error {
-                Error::Gone { gone, .. } => gone.pin_earlier_revision(*before),
+            let pinned = match cause {
+                Some(BackupError::Gone { gone, .. }) => gone.pin_earlier_revision(*before),
                 _ => None,
             };
             let name = pinned.unwrap_or_else(|| self.name.with_revision(*before));
@@ -183,8 +187,7 @@ impl Fallback {
         let repository = settings.open().await?;
         let is_point_in_time = PointName::from_snapshot_name(&self.name).is_some()
             && !self.snapshot_only
-            && (matches!(error, Error::Gone { .. })
-                || !repository.timelines(cluster).await?.is_empty());
+            && (is_gone || !repository.timelines(cluster).await?.is_empty());
         let identities = Identities::none();
         let finder = Finder::new(&repository, cluster, &identities, now);
         let name = finder.snapshot_name(&self.name).await?;
@@ -209,7 +212,12 @@ impl Fallback {
 
     /// Moves to the recovery point `name`, because later archived changes are unusable. The new
     /// notice replaces any earlier notices.
-    fn fall_back_from_archive(&mut self, description: &str, name: SnapshotName, error: &Error) {
+    fn fall_back_from_archive(
+        &mut self,
+        description: &str,
+        name: SnapshotName,
+        error: &dyn Diagnose,
+    ) {
         self.name = name;
         self.notices =
             vec![NoticeKind::FallbackEarlierRevision.with(format!(
@@ -244,7 +252,7 @@ impl Fallback {
         &mut self,
         id: SnapshotId,
         previous: Option<SnapshotId>,
-        error: &Error,
+        error: &dyn Diagnose,
     ) -> Result<bool, Error> {
         let Some(previous) = previous else { return Ok(false) };
         self.name = previous.into();

@@ -6,6 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
+use etcdr_backup::lookup::Resolver;
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::salvage::write_readable_records;
 use etcdr_schemas::lineage::Relation;
@@ -21,7 +22,6 @@ use super::member_dir::MemberDir;
 use super::notices;
 use super::plan::{ReplayPlan, prefers_snapshot};
 use crate::Error;
-use crate::lookup::Resolver;
 
 const REJOIN_ADVICE: &str =
     "If the cluster still has a quorum, replace this member and let it rejoin.";

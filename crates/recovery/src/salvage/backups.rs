@@ -8,6 +8,10 @@ use std::io::Write as _;
 use std::path::Path;
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive::{Finder, FoundPoint, PointName};
+use etcdr_backup::lookup::Resolver;
+use etcdr_backup::lookup::keyspace::Keyspace;
+use etcdr_backup::lookup::records::{Record, RecordSummary};
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName};
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::outfile::OutFile;
@@ -16,15 +20,11 @@ use etcdr_restore_engine::stream::as_snapshot_file;
 use etcdr_schemas::lineage::{Relation, State};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterId, ClusterName, Revision};
+use etcdr_setup::settings::secondaries::open_optional;
+use etcdr_setup::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::archive::{Finder, FoundPoint, PointName};
-use crate::lookup::Resolver;
-use crate::lookup::keyspace::Keyspace;
-use crate::lookup::records::{Record, RecordSummary};
-use crate::setup::settings::secondaries::open_optional;
-use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 
 /// The newest backups of one etcd cluster in the configured repository.
 pub(crate) struct NewestBackups {
@@ -74,7 +74,7 @@ impl NewestBackups {
             identities,
             now,
             snapshot,
-            last_archived_point: archived,
+            last_archived_point: archived.map_err(Error::from),
         }))
     }
 

@@ -75,13 +75,13 @@ pub(super) fn wal_replay_notices(
 
 /// Returns `true` if the replay stopped at an entry that etcd applies when it starts on the intact
 /// database.
-pub(crate) fn etcd_replays_more(salvage: &Salvage) -> bool {
+pub fn etcd_replays_more(salvage: &Salvage) -> bool {
     is_intact_database(salvage)
         && salvage.stop.as_ref().is_some_and(|stop| stop.reason == StopReason::NotReproducible)
 }
 
 /// Returns `true` if the base is the member's database, and nothing was found wrong with it.
-pub(crate) fn is_intact_database(salvage: &Salvage) -> bool {
+pub fn is_intact_database(salvage: &Salvage) -> bool {
     salvage.base == SalvageBase::Database
         && salvage.rejected_bases.iter().all(|it| it.base != salvage.base)
 }

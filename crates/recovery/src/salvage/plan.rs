@@ -57,7 +57,7 @@ impl ReplayPlan {
 /// Returns `true` if a replay on a snapshot that reaches `last_index` is preferable to the replay
 /// on a local base. On a tie, only the member's intact database wins, because a snapshot has
 /// checksums.
-pub(crate) fn prefers_snapshot(local: Option<&Salvage>, last_index: RaftIndex) -> bool {
+pub fn prefers_snapshot(local: Option<&Salvage>, last_index: RaftIndex) -> bool {
     local.is_none_or(|local| {
         last_index > local.last_index
             || last_index == local.last_index && !notices::is_intact_database(local)

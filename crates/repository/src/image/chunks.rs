@@ -13,8 +13,8 @@ use etcdr_schemas::manifest::{ChunkList, Image};
 
 use crate::error::{Error, Result};
 use crate::image::age_file::{AgeHeaderError, MAX_AGE_HEADER_BYTES, age_header_len};
-use crate::known_digests::digest_expecting;
 use crate::image::chunk_digests::ChunkDigests;
+use crate::known_digests::digest_expecting;
 
 /// The chunk size that this version writes. The header and the last chunk may be smaller.
 pub(super) const DATA_CHUNK_BYTES: u32 = 4 << 20;

@@ -16,7 +16,7 @@ use etcdr_schemas::{Diagnose as _, ExitCode, Revision};
 use tokio::task::spawn_blocking;
 
 /// An MVCC record as etcd stores it: the revision key and the encoded key-value message.
-pub(crate) type RawMvccRecord = (RowKey, Vec<u8>);
+pub type RawMvccRecord = (RowKey, Vec<u8>);
 
 /// The first archived change after a point in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,30 +29,30 @@ pub struct NextChange {
 
 /// The times at which the changes of one segment were received, in revision order.
 #[derive(Debug, Default)]
-pub(crate) struct ChangeReceiveTimes(Vec<ReceiveTime>);
+pub struct ChangeReceiveTimes(Vec<ReceiveTime>);
 
 impl ChangeReceiveTimes {
     /// Appends the times stored in a segment block.
-    pub(crate) fn append_block(&mut self, block: &[u8]) -> Result<(), EngineError> {
+    pub fn append_block(&mut self, block: &[u8]) -> Result<(), EngineError> {
         self.0.extend(segment::times(block)?);
         Ok(())
     }
 
     /// Returns the last revision received at or before `time`, or `None` if all of the segment's
     /// changes had been received by then.
-    pub(crate) fn last_revision_at(&self, time: DateTime<Utc>) -> Option<Revision> {
+    pub fn last_revision_at(&self, time: DateTime<Utc>) -> Option<Revision> {
         let millis = u64::try_from(time.timestamp_millis()).unwrap_or_default();
         let next = self.0.get(self.0.partition_point(|entry| entry.millis <= millis))?;
         Some(Revision(next.revision.0 - 1))
     }
 
     /// Returns the time at which `revision` was received.
-    pub(crate) fn received_at(&self, revision: Revision) -> Option<DateTime<Utc>> {
+    pub fn received_at(&self, revision: Revision) -> Option<DateTime<Utc>> {
         self.change_at_revision(revision).map(|change| change.at)
     }
 
     /// Returns the time at which `revision` was received, and whether it was received late.
-    pub(crate) fn change_at_revision(&self, revision: Revision) -> Option<NextChange> {
+    pub fn change_at_revision(&self, revision: Revision) -> Option<NextChange> {
         let next_index = self.0.partition_point(|entry| entry.revision <= revision);
         let entry = next_index.checked_sub(1).and_then(|index| self.0.get(index))?;
         let at = DateTime::from_timestamp_millis(i64::try_from(entry.millis).ok()?)?;
@@ -126,7 +126,7 @@ pub(super) async fn digest_snapshot_records(
 }
 
 /// Returns one range for each revision in `rows`. A record without a message counts as absent.
-pub(crate) fn digest_each_revision<'a>(
+pub fn digest_each_revision<'a>(
     rows: impl IntoIterator<Item = (RowKey, Option<&'a [u8]>)>,
 ) -> Vec<RecordRange> {
     let mut sums = BTreeMap::<Revision, RecordSum>::new();

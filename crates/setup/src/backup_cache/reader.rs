@@ -25,19 +25,21 @@ const MAX_CONCURRENT_BODY_READS: usize = 16;
 const MAX_LISTING_REFRESHES: usize = 10;
 
 /// Fills a [`ClusterBackupCache`] with objects from one cluster's part of a repository.
-pub(crate) struct BackupCacheLoader<'a> {
-    pub(crate) cache: ClusterBackupCache,
-    pub(crate) source: ObjectSource<'a>,
+pub struct BackupCacheLoader<'a> {
+    /// The objects that have been read.
+    pub cache: ClusterBackupCache,
+    /// The repository and the keys with which further objects are read.
+    pub source: ObjectSource<'a>,
 }
 
-pub(crate) struct ObjectSource<'a> {
-    pub(crate) repository: &'a Repository,
-    pub(crate) cluster: &'a ClusterName,
+pub struct ObjectSource<'a> {
+    pub repository: &'a Repository,
+    pub cluster: &'a ClusterName,
     /// The decryption keys for snapshots and segments.
     identities: Identities,
     /// Whether an unavailable snapshot is cached as unusable, instead of ending the decision. Only
     /// a caller that reports the skipped snapshots may set this.
-    pub(crate) skips_unavailable_snapshots: bool,
+    pub skips_unavailable_snapshots: bool,
     /// The most recently opened segment and its object key. A read of a segment's times is often
     /// followed by a read of its records.
     last_opened_segment: Mutex<Option<(String, Arc<OpenSegment>)>>,
@@ -45,11 +47,7 @@ pub(crate) struct ObjectSource<'a> {
 
 impl<'a> BackupCacheLoader<'a> {
     /// Starts with an empty cache and no decryption key.
-    pub(crate) fn new(
-        repository: &'a Repository,
-        cluster: &'a ClusterName,
-        now: DateTime<Utc>,
-    ) -> Self {
+    pub fn new(repository: &'a Repository, cluster: &'a ClusterName, now: DateTime<Utc>) -> Self {
         let (identities, last_opened_segment) = Default::default();
         Self {
             cache: ClusterBackupCache::new(cluster.clone(), repository.id().to_owned(), now, false),
@@ -63,13 +61,15 @@ impl<'a> BackupCacheLoader<'a> {
         }
     }
 
-    pub(crate) fn with_keys(mut self, identities: &Identities) -> Self {
+    /// Lets the decisions read the bodies of segments and snapshots.
+    pub fn with_keys(mut self, identities: &Identities) -> Self {
         self.cache.has_decryption_key = !identities.is_empty();
         self.source.identities = identities.clone();
         self
     }
 
-    pub(crate) fn with_listing(mut self, snapshots: &Listing) -> Self {
+    /// Uses a listing that the caller already has.
+    pub fn with_listing(mut self, snapshots: &Listing) -> Self {
         self.cache.add(ObjectContent::SnapshotListing(Arc::new(snapshots.clone())));
         self
     }
@@ -78,7 +78,7 @@ impl<'a> BackupCacheLoader<'a> {
     ///
     /// # Errors
     /// Returns the errors of [`BackupCacheLoader::load_until_decided`].
-    pub(crate) async fn decide<T>(
+    pub async fn decide<T>(
         repository: &Repository,
         cluster: &ClusterName,
         decide: impl Fn(&ClusterBackupCache) -> Result<T, UncachedObjects>,
@@ -91,7 +91,7 @@ impl<'a> BackupCacheLoader<'a> {
     ///
     /// # Errors
     /// Fails if the storage backend is unreachable, or if listed objects keep disappearing.
-    pub(crate) async fn load_until_decided<T>(
+    pub async fn load_until_decided<T>(
         &mut self,
         decide: impl Fn(&ClusterBackupCache) -> Result<T, UncachedObjects>,
     ) -> Result<T, RepositoryError> {

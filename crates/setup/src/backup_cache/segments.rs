@@ -20,7 +20,7 @@ use etcdr_schemas::{Revision, SnapshotId};
 use super::{ClusterBackupCache, ObjectRequest, UncachedObjects, is_unavailable};
 
 /// The first revisions of all possible segments.
-pub(crate) const ALL_REVISIONS: RangeInclusive<Revision> = Revision(0)..=Revision(i64::MAX);
+pub const ALL_REVISIONS: RangeInclusive<Revision> = Revision(0)..=Revision(i64::MAX);
 
 /// The number of segments that a listing includes before, or after, the revision in question.
 /// Readers try that many if some are corrupt, and compare their records.
@@ -46,12 +46,15 @@ const STORAGE_CLOCK_MARGIN: TimeDelta = TimeDelta::seconds(30);
 
 /// A request for the segments of one kind that start within a range of revisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SegmentQuery {
-    pub(crate) timeline: TimelineId,
-    pub(crate) kind: SegmentKind,
-    pub(crate) starts: RangeInclusive<Revision>,
+pub struct SegmentQuery {
+    /// The timeline that the segments belong to.
+    pub timeline: TimelineId,
+    /// Short or merged segments.
+    pub kind: SegmentKind,
+    /// The range in which the first revision of a segment must lie.
+    pub starts: RangeInclusive<Revision>,
     /// The number of earliest segments that are wanted, or `None` for all.
-    pub(crate) limit: Option<usize>,
+    pub limit: Option<usize>,
 }
 
 /// What a reader expects of a merged segment that cannot be read at present.
@@ -65,7 +68,7 @@ enum UnavailableSegments {
 
 impl ClusterBackupCache {
     /// Adds the listings that `archive` has, so that only earlier segments are listed again.
-    pub(crate) fn add_tails(&mut self, archive: ArchiveTails) {
+    pub fn add_tails(&mut self, archive: ArchiveTails) {
         self.timeline_ids = archive.timelines();
         for &timeline in self.timeline_ids.iter().flatten() {
             for kind in [SegmentKind::Pack, SegmentKind::Live] {
@@ -78,7 +81,7 @@ impl ClusterBackupCache {
 
     /// Returns the segments that may contain any of these revisions, preceded by a few earlier
     /// ones. They are sorted by first revision, with a merged segment before a short one.
-    pub(crate) fn segments_around(
+    pub fn segments_around(
         &self,
         timeline: TimelineId,
         revisions: RangeInclusive<Revision>,
@@ -87,13 +90,13 @@ impl ClusterBackupCache {
     }
 
     /// Returns all segments of a timeline that have been listed so far.
-    pub(crate) fn listed_segments(&self, timeline: TimelineId) -> Vec<ListedSegment> {
+    pub fn listed_segments(&self, timeline: TimelineId) -> Vec<ListedSegment> {
         let listings = self.segments.iter().filter(|(query, _)| query.timeline == timeline);
         merge(listings.map(|(_, listed)| listed.as_slice()))
     }
 
     /// Returns the segments at the end of a timeline.
-    pub(crate) fn last_segments(
+    pub fn last_segments(
         &self,
         timeline: TimelineId,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
@@ -105,7 +108,7 @@ impl ClusterBackupCache {
     ///
     /// A segment that starts earlier than the last one may still end later. It was then stored
     /// after the other one's changes were made.
-    pub(crate) fn final_headers(
+    pub fn final_headers(
         &self,
         timeline: TimelineId,
     ) -> Result<Vec<&SegmentHeader>, UncachedObjects> {
@@ -142,7 +145,7 @@ impl ClusterBackupCache {
     }
 
     /// Returns the header of the shortest intact segment that ends with a timeline's last change.
-    pub(crate) fn last_segment_header(
+    pub fn last_segment_header(
         &self,
         timeline: TimelineId,
     ) -> Result<Option<&SegmentHeader>, UncachedObjects> {
@@ -154,7 +157,7 @@ impl ClusterBackupCache {
 
     /// Returns the segments that make up a whole timeline. This reads every merged segment's
     /// header.
-    pub(crate) fn all_segments(
+    pub fn all_segments(
         &self,
         timeline: TimelineId,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
@@ -163,7 +166,7 @@ impl ClusterBackupCache {
 
     /// Returns the segments that make up these revisions of a timeline, starting with the merged
     /// segment that contains the first one. This reads the header of each merged segment.
-    pub(crate) fn segments_within(
+    pub fn segments_within(
         &self,
         timeline: TimelineId,
         revisions: RangeInclusive<Revision>,
@@ -179,7 +182,7 @@ impl ClusterBackupCache {
 
     /// Returns the first and last revision of each of these segments that is not known to be
     /// corrupt. An unavailable segment is assumed to extend to the next one of its kind.
-    pub(crate) fn assumed_spans(
+    pub fn assumed_spans(
         &self,
         listed: &[ListedSegment],
     ) -> Result<Vec<(Revision, Revision)>, UncachedObjects> {
@@ -199,7 +202,7 @@ impl ClusterBackupCache {
     }
 
     /// Returns the segments at the start of a timeline.
-    pub(crate) fn first_segments(
+    pub fn first_segments(
         &self,
         timeline: TimelineId,
     ) -> Result<Vec<ListedSegment>, UncachedObjects> {
@@ -221,7 +224,7 @@ impl ClusterBackupCache {
     }
 
     /// Returns the first few segments of each kind that start at or after `revision`.
-    pub(crate) fn next_segments(
+    pub fn next_segments(
         &self,
         timeline: TimelineId,
         revision: Revision,
@@ -233,7 +236,7 @@ impl ClusterBackupCache {
     }
 
     /// Returns all segments of one kind whose first revision is in `starts`, in order.
-    pub(crate) fn segments_starting(
+    pub fn segments_starting(
         &self,
         timeline: TimelineId,
         kind: SegmentKind,
@@ -244,7 +247,7 @@ impl ClusterBackupCache {
 
     /// Returns the revisions that a timeline went through in the hours around `time`, if the clocks
     /// were right.
-    pub(crate) fn revisions_around_time(
+    pub fn revisions_around_time(
         &self,
         timeline: TimelineId,
         time: DateTime<Utc>,
@@ -262,7 +265,7 @@ impl ClusterBackupCache {
     }
 
     /// Answers a query from an earlier listing that includes it.
-    pub(crate) fn query(&self, query: SegmentQuery) -> Result<&[ListedSegment], UncachedObjects> {
+    pub fn query(&self, query: SegmentQuery) -> Result<&[ListedSegment], UncachedObjects> {
         let (start, end) = (*query.starts.start(), *query.starts.end());
         let includes_query = |earlier: &SegmentQuery| {
             *earlier == query
@@ -382,7 +385,7 @@ impl ClusterBackupCache {
     }
 
     /// Returns `true` if a segment is, or may be, the result of a merge.
-    pub(crate) fn is_merged(&self, segment: &ListedSegment) -> Result<bool, UncachedObjects> {
+    pub fn is_merged(&self, segment: &ListedSegment) -> Result<bool, UncachedObjects> {
         Ok(segment.kind == SegmentKind::Pack
             && self.segment_header(segment)?.as_ref().map_or(true, precedence::is_merged))
     }
@@ -460,9 +463,7 @@ fn find_uncovered(
 }
 
 /// Joins listings in order of first revision, with a merged segment before a short one.
-pub(crate) fn merge<'a>(
-    listings: impl IntoIterator<Item = &'a [ListedSegment]>,
-) -> Vec<ListedSegment> {
+pub fn merge<'a>(listings: impl IntoIterator<Item = &'a [ListedSegment]>) -> Vec<ListedSegment> {
     let mut segments: Vec<_> = listings.into_iter().flatten().cloned().collect();
     segments.sort_by_key(|segment| (segment.first, segment.kind == SegmentKind::Live));
     segments.dedup_by(|left, right| left.key() == right.key());

@@ -40,7 +40,8 @@ impl Settings {
     }
 }
 
-pub(crate) fn ignored_key_notes(file: &Path) -> Vec<Notice> {
+/// Returns a note for each public key in `file` that is ignored, because only the last counts.
+pub fn ignored_key_notes(file: &Path) -> Vec<Notice> {
     let to_note = |key: String| {
         NoticeKind::KeysPublicKeyIgnored.with(format!(
             "only the last key in {} counts. To trust {key} too, replace its line with `earlier \

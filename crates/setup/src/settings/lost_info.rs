@@ -8,7 +8,7 @@ use etcdr_schemas::{Diagnose as _, Notice, NoticeKind};
 
 use super::Settings;
 use crate::Error;
-use crate::setup::state::StateFolder;
+use crate::state::StateFolder;
 
 /// Opens a repository, or only its backups if the file is unusable and the user has given its ID.
 pub(super) async fn open(

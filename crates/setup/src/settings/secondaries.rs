@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use etcdr_repository::{Repository, StoreWatch};
 use etcdr_schemas::units::Span;
-use etcdr_schemas::{Diagnose as _, Notice, NoticeKind};
+use etcdr_schemas::{Diagnose, Notice, NoticeKind};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -45,10 +45,10 @@ impl Unreachable {
 
 /// Runs a query on each secondary repository for a user who is waiting, and returns the names with
 /// the results. An unreachable repository delays a command by at most [`CONNECT_TIMEOUT`].
-pub(crate) async fn query_secondaries<T, F: Future<Output = Result<T, Error>>>(
+pub async fn query_secondaries<T, E: From<Error>, F: Future<Output = Result<T, E>>>(
     settings: &Settings,
     query: impl Fn(Repository) -> F,
-) -> Vec<(String, Result<T, Error>)> {
+) -> Vec<(String, Result<T, E>)> {
     let query = &query;
     let replies = settings.config.copies().map(|replica| async move {
         let reply = async {
@@ -57,7 +57,7 @@ pub(crate) async fn query_secondaries<T, F: Future<Output = Result<T, Error>>>(
                 Settings { watch: StoreWatch::default(), ..settings.at(&replica.name)? };
             let repository = open_with_timeout(&secondary, CONNECT_TIMEOUT).await?;
             let result = response_timeout(QUERY_TIMEOUT, query(repository)).await;
-            result.unwrap_or_else(|_| Err(mark_unreachable(&secondary)))
+            result.unwrap_or_else(|_| Err(mark_unreachable(&secondary).into()))
         };
         (replica.name.clone(), reply.await)
     });
@@ -65,12 +65,12 @@ pub(crate) async fn query_secondaries<T, F: Future<Output = Result<T, Error>>>(
 }
 
 /// Opens the repository for a step that is skipped if the repository is unreachable.
-pub(crate) async fn open_optional(settings: &Settings) -> Result<Repository, Error> {
+pub async fn open_optional(settings: &Settings) -> Result<Repository, Error> {
     open_with_timeout(settings, CONNECT_TIMEOUT).await
 }
 
 /// Opens the repository for a user who is waiting, and who can proceed without it.
-pub(crate) async fn open_promptly(settings: &Settings) -> Result<Repository, Error> {
+pub async fn open_promptly(settings: &Settings) -> Result<Repository, Error> {
     open_with_timeout(settings, QUERY_TIMEOUT).await
 }
 
@@ -108,14 +108,14 @@ async fn open_with_short_retries(mut settings: Settings) -> Result<Repository, E
 }
 
 /// Returns the note for a secondary repository that could not be queried.
-pub(crate) fn unreachable_notice(name: &str, error: &Error) -> Notice {
+pub fn unreachable_notice(name: &str, error: &impl Diagnose) -> Notice {
     NoticeKind::ReplicaUnreachable
         .with(format!("cannot check repository {name} for newer data: {error}"))
 }
 
 /// Runs a query on each secondary repository in the background, and returns the names and results
 /// of those that succeed within [`QUERY_TIMEOUT`].
-pub(crate) async fn query_secondaries_in_background<T, F: Future<Output = Result<T, Error>>>(
+pub async fn query_secondaries_in_background<T, F: Future<Output = Result<T, Error>>>(
     settings: &Settings,
     query: impl Fn(Repository) -> F,
 ) -> Vec<(String, T)> {

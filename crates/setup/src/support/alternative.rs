@@ -15,7 +15,8 @@ pub struct PinnedPoint {
 }
 
 impl PinnedPoint {
-    pub(crate) fn new(name: &impl ToString, revision: Revision) -> Self {
+    /// Creates a point of the primary repository.
+    pub fn new(name: &impl ToString, revision: Revision) -> Self {
         Self { name: name.to_string(), repository: None, revision }
     }
 }

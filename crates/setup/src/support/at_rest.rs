@@ -39,11 +39,12 @@ pub struct EncryptionConfig {
 
 /// The answer to whether an API server has the key of a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum KeyCheck {
+pub enum KeyCheck {
     /// The value is decrypted, needs no key, or names a configured KMS plugin.
     Passed,
     /// The value has an unknown provider, or its key cannot be told from a wrong one.
     Unchecked,
+    /// The configuration does not decrypt the value.
     Failed,
 }
 
@@ -94,7 +95,8 @@ impl EncryptionConfig {
         Self::parse(&io::read_to_string(File::open(path)?.take(MAX_CONFIG_BYTES))?)
     }
 
-    pub(crate) fn parse(text: &str) -> io::Result<Self> {
+    /// Parses the text of an `EncryptionConfiguration`.
+    pub fn parse(text: &str) -> io::Result<Self> {
         go_yaml::parse_as(text)
             .ok_or_else(|| io::Error::other("not a valid EncryptionConfiguration"))
     }
@@ -129,7 +131,7 @@ impl EncryptionConfig {
     }
 
     /// Checks whether an API server with this configuration has the key of a value.
-    pub(crate) fn check_key(&self, key: &[u8], value: &[u8]) -> KeyCheck {
+    pub fn check_key(&self, key: &[u8], value: &[u8]) -> KeyCheck {
         match self.open(key, value) {
             None => KeyCheck::Failed,
             Some(plaintext) if is_key_in_doubt(value, &plaintext) => KeyCheck::Unchecked,
@@ -139,7 +141,7 @@ impl EncryptionConfig {
     }
 
     /// Returns the sockets of the KMS plugins, as the API server sees them.
-    pub(crate) fn kms_sockets(&self) -> BTreeSet<PathBuf> {
+    pub fn kms_sockets(&self) -> BTreeSet<PathBuf> {
         let providers = self.resources.iter().flat_map(|rule| &rule.providers);
         let endpoints = providers.filter_map(|provider| provider.kms.as_ref()?.endpoint.as_ref());
         endpoints.filter_map(|url| url.strip_prefix("unix://")).map(PathBuf::from).collect()
@@ -220,7 +222,7 @@ type Decrypt = fn(secret: &[u8], ciphertext: &[u8], etcd_key: &[u8]) -> Option<V
 ///
 /// `aescbc` has no authentication, and a wrong key yields valid padding for one value in 256. Only
 /// a known encoding then proves the key.
-pub(crate) fn is_key_in_doubt(stored: &[u8], plaintext: &[u8]) -> bool {
+pub fn is_key_in_doubt(stored: &[u8], plaintext: &[u8]) -> bool {
     stored.starts_with(b"k8s:enc:aescbc:v1:")
         && matches!(encoding(plaintext), Encoding::Unreadable(_))
 }

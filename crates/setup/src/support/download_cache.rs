@@ -28,11 +28,11 @@ use etcdr_restore_engine::temporary::{TemporaryFile, TemporaryKey};
 const MAX_ENTRIES: usize = 100_000;
 
 /// The number of databases that a restore needs room for: the result, and a staged copy.
-pub(crate) const DATABASES_PER_RESTORE: u64 = 2;
+pub const DATABASES_PER_RESTORE: u64 = 2;
 
 /// Returns `repository` with a cache in `dir`, unless it already has one. The cache leaves room for
 /// the given number of `databases`.
-pub(crate) fn with_cache(repository: &Repository, dir: &Path, databases: u64) -> Repository {
+pub fn with_cache(repository: &Repository, dir: &Path, databases: u64) -> Repository {
     match repository.download_cache() {
         Some(_) => repository.clone(),
         None => repository.clone().with_download_cache(new_cache(vec![dir.to_owned()], databases)),
@@ -41,7 +41,7 @@ pub(crate) fn with_cache(repository: &Repository, dir: &Path, databases: u64) ->
 
 /// Like [`with_cache`], but the cache accepts new entries only until the returned guard is dropped.
 /// A few scattered reads and the single pass that follows them then share one download.
-pub(crate) fn with_short_cache(repository: &Repository, dir: &Path) -> (Repository, FillGuard) {
+pub fn with_short_cache(repository: &Repository, dir: &Path) -> (Repository, FillGuard) {
     let dirs = vec![dir.to_owned()];
     let cache =
         Arc::new(FileCache { dirs, databases: DATABASES_PER_RESTORE, ..Default::default() });
@@ -53,7 +53,7 @@ pub(crate) fn with_short_cache(repository: &Repository, dir: &Path) -> (Reposito
 }
 
 /// A guard that makes a cache ignore new entries once it is dropped.
-pub(crate) struct FillGuard(Arc<FileCache>);
+pub struct FillGuard(Arc<FileCache>);
 
 impl Drop for FillGuard {
     fn drop(&mut self) {

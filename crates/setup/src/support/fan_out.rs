@@ -6,7 +6,7 @@ use futures_util::Stream;
 /// Runs `job` on up to `max_jobs` of `items` at a time, and yields the results in order.
 ///
 /// These jobs do not count against the repository's budget, which their own requests use.
-pub(crate) fn fan_out<'a, I, F: Future>(
+pub fn fan_out<'a, I, F: Future>(
     items: Vec<I>,
     max_jobs: usize,
     throttled_requests: impl Fn() -> u64 + Send + Sync + 'a,

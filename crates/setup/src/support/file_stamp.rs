@@ -9,16 +9,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use etcdr_restore_engine::Error as EngineError;
-use etcdr_schemas::{Diagnose as _, ExitCode};
-
-use crate::Error;
+use etcdr_schemas::{Diagnose, ExitCode};
 
 /// The size of bbolt's two meta pages, one of which every commit rewrites.
 const META_PAGES_BYTES: u64 = 2 * 4096;
 
 /// The version of a file before it is read.
 #[derive(Debug, Clone)]
-pub(crate) struct FileStamp {
+pub struct FileStamp {
     path: PathBuf,
     /// `None` if the file cannot be examined, which its reader reports.
     version: Option<Version>,
@@ -48,11 +46,13 @@ impl Version {
 }
 
 impl FileStamp {
-    pub(crate) fn of(path: &Path) -> Self {
+    /// Notes the version of the file at `path`, before it is read.
+    pub fn of(path: &Path) -> Self {
         Self { path: path.to_owned(), version: Version::read(path) }
     }
 
-    pub(crate) fn has_changed(&self) -> bool {
+    /// Returns `true` if the file has been written or replaced since the stamp was taken.
+    pub fn has_changed(&self) -> bool {
         // The path of an unnamed temporary file leads to another file once that has been closed.
         let versions = self.version.as_ref().zip(Version::read(&self.path));
         !self.path.starts_with("/proc/self") && versions.is_some_and(|(before, now)| *before != now)
@@ -60,11 +60,11 @@ impl FileStamp {
 
     /// Returns the `result` of reading the file, unless it reports corruption in a file that has
     /// changed. `shows_corruption` examines a successful result.
-    pub(crate) fn check<T>(
+    pub fn check<T, E: Diagnose + From<EngineError>>(
         &self,
-        result: Result<T, Error>,
+        result: Result<T, E>,
         shows_corruption: impl FnOnce(&T) -> bool,
-    ) -> Result<T, Error> {
+    ) -> Result<T, E> {
         let is_corrupt = match &result {
             Ok(value) => shows_corruption(value),
             Err(error) => error.exit_code() == ExitCode::Damaged,
@@ -76,7 +76,8 @@ impl FileStamp {
     }
 }
 
-pub(crate) fn changed_file_error(path: &Path) -> EngineError {
+/// Returns the error for a file that seemed corrupt, but has changed while it was read.
+pub fn changed_file_error(path: &Path) -> EngineError {
     let by =
         "it changed while it was read, so it was not checked. Use a snapshot of a running member";
     EngineError::Busy { path: path.to_owned(), by }
@@ -101,7 +102,7 @@ mod tests {
             write("a");
             let stamp = FileStamp::of(file.path());
             write(content);
-            assert_eq!(stamp.check(Ok(()), |()| is_corrupt).is_ok(), is_kept);
+            assert_eq!(stamp.check(Ok::<_, EngineError>(()), |()| is_corrupt).is_ok(), is_kept);
         }
     }
 }

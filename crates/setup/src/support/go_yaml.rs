@@ -5,13 +5,13 @@ use serde_json::Value;
 use serde_saphyr::DuplicateKeyPolicy;
 
 /// Like [`parse_as`], for a document of any shape.
-pub(crate) fn parse(text: &str) -> Option<Value> {
+pub fn parse(text: &str) -> Option<Value> {
     parse_as(text)
 }
 
 /// Parses the first document and ignores the rest. The last value of a repeated key applies.
 /// Returns no error, because the parser's message would quote the file, which may have secrets.
-pub(crate) fn parse_as<T: DeserializeOwned>(text: &str) -> Option<T> {
+pub fn parse_as<T: DeserializeOwned>(text: &str) -> Option<T> {
     let (document, _) = split_first_document(text);
     let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::LastWins };
     let as_yaml = || serde_saphyr::from_str_with_options(document, options).ok();
@@ -19,7 +19,7 @@ pub(crate) fn parse_as<T: DeserializeOwned>(text: &str) -> Option<T> {
 }
 
 /// Parses every document, for a program that merges them.
-pub(crate) fn parse_all(mut text: &str) -> Option<Vec<Value>> {
+pub fn parse_all(mut text: &str) -> Option<Vec<Value>> {
     let mut documents = Vec::new();
     while !text.is_empty() {
         let (document, rest) = split_first_document(text);

@@ -6,7 +6,7 @@ use etcdr_restore_engine::kubernetes::ObjectKey;
 ///
 /// For a Kubernetes object, the prefix ends with the resource name. For any other key, it consists
 /// of at most the first two path segments. The prefix ends with a slash or is empty.
-pub(crate) fn resource_kind_prefix(key: &[u8]) -> &[u8] {
+pub fn resource_kind_prefix(key: &[u8]) -> &[u8] {
     let prefix_len = match ObjectKey::parse(key) {
         Some(object) => {
             let namespace_len = object.namespace.map_or(0, |namespace| namespace.len() + 1);

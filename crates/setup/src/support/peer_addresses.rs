@@ -13,25 +13,28 @@ const MAX_SHOWN_ADDRESSES: usize = 7;
 
 /// The hosts and ports of peer URLs. The scheme is ignored, because a cluster can switch to TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct PeerAddresses(BTreeSet<(String, u16)>);
+pub struct PeerAddresses(BTreeSet<(String, u16)>);
 
 /// The relation between the addresses of two clusters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Overlap {
+pub enum Overlap {
     /// An address belongs to both.
     Shared,
     /// They run side by side on a host, like Kubespray's main and events clusters.
     OtherPorts,
+    /// They share no host.
     None,
 }
 
 impl PeerAddresses {
-    pub(crate) fn of<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
+    /// Collects the addresses of the peer URLs of `members`.
+    pub fn of<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
         let urls = members.into_iter().flat_map(|member| &member.peer_urls);
         Self::default().with_urls(urls.map(String::as_str))
     }
 
-    pub(crate) fn with_urls<'a>(mut self, urls: impl IntoIterator<Item = &'a str>) -> Self {
+    /// Adds the addresses of those `urls` that have a host and a port.
+    pub fn with_urls<'a>(mut self, urls: impl IntoIterator<Item = &'a str>) -> Self {
         for url in urls {
             if let Some(Address { host, port: Some(port), .. }) = Address::parse(url) {
                 self.0.insert((host.to_lowercase(), port));
@@ -40,11 +43,13 @@ impl PeerAddresses {
         self
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Returns `true` if no address is known.
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn overlap(&self, other: &Self) -> Overlap {
+    /// Compares these addresses with those of another cluster.
+    pub fn overlap(&self, other: &Self) -> Overlap {
         // Every host has the loopback addresses, so they do not identify one.
         let is_on_shared_host = |(host, _): &(String, u16)| {
             !is_loopback_url(host) && other.0.iter().any(|(its, _)| its == host)

@@ -14,7 +14,7 @@ const TIMERS: u32 = 4;
 /// Like [`timeout`], but a stall of any length uses at most a quarter of `limit`.
 ///
 /// Never use it for a limit that others rely on, such as that of a lock or a grace period.
-pub(crate) fn response_timeout<F: Future>(
+pub fn response_timeout<F: Future>(
     limit: Duration,
     response: F,
 ) -> impl Future<Output = Result<F::Output, Elapsed>> {

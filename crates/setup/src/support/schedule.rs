@@ -226,7 +226,7 @@ fn parse_period_seconds(text: &str) -> Result<i64, ScheduleError> {
 /// Returns `true` if `now` is within the window for full member comparisons, which consists of the
 /// minutes that the window's cron expression matches. A missing or invalid window never matches.
 #[must_use]
-pub(crate) fn in_window(config: &AgreementConfig, now: DateTime<Utc>) -> bool {
+pub fn in_window(config: &AgreementConfig, now: DateTime<Utc>) -> bool {
     let window = config.window.as_deref();
     let parse_window =
         |window| Schedule::plain("window", window, &config.time_zone, &ClusterName::default()).ok();

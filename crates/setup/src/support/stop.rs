@@ -96,9 +96,11 @@ impl StopFlag {
 }
 
 /// A [`Progress`] wrapper that interrupts the work when the stop flag is raised.
-pub(crate) struct StoppableProgress {
-    pub(crate) progress: Arc<dyn Progress>,
-    pub(crate) stop: StopFlag,
+pub struct StoppableProgress {
+    /// The reporter that receives the progress.
+    pub progress: Arc<dyn Progress>,
+    /// The flag that interrupts the work.
+    pub stop: StopFlag,
 }
 
 impl Progress for StoppableProgress {
@@ -137,7 +139,7 @@ impl Diagnose for Interrupted {
 
 /// A guard that stops the work on a blocking thread when the future that awaits it is dropped.
 #[derive(Default)]
-pub(crate) struct StopOnDrop(pub(crate) StopFlag);
+pub struct StopOnDrop(pub StopFlag);
 
 impl Drop for StopOnDrop {
     fn drop(&mut self) {

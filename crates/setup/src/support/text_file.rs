@@ -7,7 +7,7 @@ use std::path::Path;
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Reads a regular file. Any other file, such as the `/dev/null` of a masked unit, is empty.
-pub(crate) fn read_text(path: &Path) -> io::Result<String> {
+pub fn read_text(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     if fs::metadata(path)?.is_file() {
         File::open(path)?.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;

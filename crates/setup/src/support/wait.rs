@@ -7,7 +7,7 @@ use etcdr_schemas::report::RecoverStep;
 use tokio::time::{Instant, sleep};
 
 /// The maximum time that a pod may take to stop or to become ready.
-pub(crate) const POD_START_STOP_TIMEOUT: Duration = Duration::from_secs(180);
+pub const POD_START_STOP_TIMEOUT: Duration = Duration::from_secs(180);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The minimum time before a wait is reported, and between reports of different reasons.
@@ -29,10 +29,10 @@ pub enum Event<'a> {
 }
 
 /// A callback that receives the progress events of a recovery.
-pub(crate) type EventCallback<'a> = &'a (dyn Fn(Event<'_>) + Sync);
+pub type EventCallback<'a> = &'a (dyn Fn(Event<'_>) + Sync);
 
 /// The timer of a polling loop, which reports the reason for the wait if it takes long.
-pub(crate) struct PollTimer<'a> {
+pub struct PollTimer<'a> {
     on_event: EventCallback<'a>,
     started_at: Instant,
     reported_at: Instant,
@@ -41,22 +41,20 @@ pub(crate) struct PollTimer<'a> {
 }
 
 impl<'a> PollTimer<'a> {
-    pub(crate) fn start(on_event: EventCallback<'a>) -> Self {
+    /// Starts the timer. It reports long waits to `on_event`.
+    pub fn start(on_event: EventCallback<'a>) -> Self {
         let now = Instant::now();
         Self { on_event, started_at: now, reported_at: now, reported_reason: String::new() }
     }
 
-    pub(crate) fn elapsed(&self) -> Duration {
+    /// Returns the time since the start.
+    pub fn elapsed(&self) -> Duration {
         self.started_at.elapsed()
     }
 
     /// Sleeps before the next attempt and returns `true`, or returns `false` immediately if
     /// `timeout` has passed since the wait started.
-    pub(crate) async fn sleep_before_retry(
-        &mut self,
-        timeout: Duration,
-        waiting_for: &str,
-    ) -> bool {
+    pub async fn sleep_before_retry(&mut self, timeout: Duration, waiting_for: &str) -> bool {
         if self.elapsed() > timeout {
             return false;
         }
@@ -78,11 +76,7 @@ impl<'a> PollTimer<'a> {
 
     /// Awaits `work`, and reports `waiting_for` if the work is slow and the wait has not been
     /// reported yet.
-    pub(crate) async fn run_attempt<T>(
-        &mut self,
-        waiting_for: &str,
-        work: impl Future<Output = T>,
-    ) -> T {
+    pub async fn run_attempt<T>(&mut self, waiting_for: &str, work: impl Future<Output = T>) -> T {
         tokio::pin!(work);
         if self.reported_reason.is_empty() {
             tokio::select! {

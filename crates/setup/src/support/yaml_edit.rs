@@ -6,7 +6,7 @@ use std::ops::Range;
 use serde_json::{Map, Value};
 
 /// Parses a configuration file. One that has only comments is null.
-pub(crate) fn parse(text: &str) -> Result<Value, String> {
+pub fn parse(text: &str) -> Result<Value, String> {
     let text = text.trim_start_matches('\u{feff}');
     if text.lines().all(is_comment) {
         return Ok(Value::Null);
@@ -16,19 +16,20 @@ pub(crate) fn parse(text: &str) -> Result<Value, String> {
     serde_saphyr::from_str(text).map_err(|error| first_line(error.to_string()))
 }
 
-pub(crate) fn is_comment(line: &str) -> bool {
+/// Returns `true` for a line of YAML without content: a comment, a blank line or `---`.
+pub fn is_comment(line: &str) -> bool {
     matches!(line.trim(), "" | "---") || line.trim().starts_with('#')
 }
 
 /// Returns the value of a key such as `repository.url`, or null.
-pub(crate) fn get<'a>(document: &'a Value, key: &str) -> &'a Value {
+pub fn get<'a>(document: &'a Value, key: &str) -> &'a Value {
     key.split('.').fold(document, |parent, name| &parent[name])
 }
 
 /// Sets `key` to `value`, or removes it for null.
 ///
 /// The result is parsed again. It is `None` if anything else would change, as with an anchor.
-pub(crate) fn set(text: &str, key: &str, value: &Value) -> Option<String> {
+pub fn set(text: &str, key: &str, value: &Value) -> Option<String> {
     let mut expected = parse(text).ok()?;
     if get(&expected, key) == value {
         return Some(text.to_owned());
@@ -51,7 +52,7 @@ pub(crate) fn set(text: &str, key: &str, value: &Value) -> Option<String> {
 }
 
 /// Formats text as a YAML string, with quotes unless it is plainly a path, a URL or a key.
-pub(crate) fn scalar(text: impl Display) -> String {
+pub fn scalar(text: impl Display) -> String {
     let text = text.to_string();
     let is_plain = (text.starts_with('/') || text.starts_with("age1") || text.contains("://"))
         && text.starts_with(|it: char| it == '/' || it.is_ascii_alphabetic())

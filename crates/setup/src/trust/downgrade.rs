@@ -8,8 +8,8 @@ use etcdr_repository::{Error, Repository};
 use etcdr_schemas::manifest::Encryption;
 
 use super::first_use::{LastSnapshot, read_last_snapshot};
-use crate::setup::settings::Settings;
-use crate::setup::state::Pin;
+use crate::settings::Settings;
+use crate::state::Pin;
 
 /// Returns the evidence that `repository` was encrypted, if there is any.
 pub(super) async fn find_earlier_encryption(

@@ -8,7 +8,7 @@ use etcdr_schemas::{ClusterName, Notice, NoticeKind};
 use super::recipients::Change;
 use super::{assess_recipients, check_operator};
 use crate::Error;
-use crate::setup::settings::Settings;
+use crate::settings::Settings;
 
 /// Checks that `key` may sign `etcdr.json`, and returns the change that must be accepted first.
 ///

@@ -8,7 +8,7 @@ use etcdr_repository::HoldState;
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use super::memory::Memory;
-use crate::setup::state::HeldSnapshot;
+use crate::state::HeldSnapshot;
 
 /// The maximum number of holds to record for one cluster, and for all other clusters together.
 const MAX_RECORDED_HOLDS: usize = 10_000;
@@ -17,7 +17,7 @@ impl Memory {
     /// Returns the snapshots in `existing` that had a hold when this host last pruned, but have
     /// none in `holds`.
     #[must_use]
-    pub(crate) fn vanished_holds(
+    pub fn vanished_holds(
         &self,
         cluster: &ClusterName,
         existing: &[SnapshotId],
@@ -29,11 +29,7 @@ impl Memory {
     }
 
     /// Records the active holds of `cluster`, replacing those recorded earlier.
-    pub(crate) fn note_holds(
-        &self,
-        cluster: &ClusterName,
-        holds: &BTreeMap<SnapshotId, HoldState>,
-    ) {
+    pub fn note_holds(&self, cluster: &ClusterName, holds: &BTreeMap<SnapshotId, HoldState>) {
         let held = holds.iter().filter(|(_, hold)| hold.hold_description().is_some());
         let held = held.map(|(id, _)| HeldSnapshot { cluster: cluster.clone(), id: *id });
         let held: BTreeSet<_> = held.take(MAX_RECORDED_HOLDS).collect();
@@ -48,7 +44,7 @@ impl Memory {
     }
 
     /// Removes the record of a hold that was released on this host.
-    pub(crate) fn forget_hold(&self, id: &SnapshotId) {
+    pub fn forget_hold(&self, id: &SnapshotId) {
         self.update_seen_snapshots(|seen| {
             let old_len = seen.held.len();
             seen.held.retain(|snapshot| snapshot.id != *id);

@@ -18,8 +18,8 @@ use etcdr_schemas::{
     ClusterId, ClusterName, Notice, NoticeKind, Sha256Digest, SnapshotId, Subcommand, message,
 };
 
-use crate::setup::settings::Settings;
-use crate::setup::state::{SeenSnapshot, StateFolder};
+use crate::settings::Settings;
+use crate::state::{SeenSnapshot, StateFolder};
 
 pub mod changes;
 
@@ -153,7 +153,7 @@ impl Memory {
     }
 
     /// Returns the directories in which an agent on this host may have spooled changes.
-    pub(crate) fn spool_dirs(&self, cluster: &ClusterName) -> Vec<PathBuf> {
+    pub fn spool_dirs(&self, cluster: &ClusterName) -> Vec<PathBuf> {
         self.host_state.iter().map(|folder| folder.stream(cluster)).collect()
     }
 
@@ -197,7 +197,7 @@ impl Memory {
     }
 
     /// Reads the recorded snapshots and holds. Logs a failure and returns an empty record.
-    pub(crate) fn read_seen_snapshots(&self) -> crate::setup::state::SeenSnapshots {
+    pub fn read_seen_snapshots(&self) -> crate::state::SeenSnapshots {
         let seen =
             self.state_folder.as_ref().map(StateFolder::seen).transpose().unwrap_or_else(|error| {
                 tracing::warn!(%error, "cannot read the snapshot records in the local state");
@@ -210,7 +210,7 @@ impl Memory {
     /// Failures are logged.
     pub(super) fn update_seen_snapshots(
         &self,
-        update: impl FnOnce(&mut crate::setup::state::SeenSnapshots) -> bool,
+        update: impl FnOnce(&mut crate::state::SeenSnapshots) -> bool,
     ) {
         let Some(folder) = &self.state_folder else { return };
         if let Err(error) = folder.change_seen(update) {

@@ -9,7 +9,7 @@ use std::fmt;
 use chrono::{DateTime, Utc};
 use etcdr_repository::InfoSignature;
 
-use crate::setup::state::Pin;
+use crate::state::Pin;
 
 /// The repository ID and the recipients listed in a repository's `etcdr.json`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,7 +87,7 @@ impl Change {
     /// Returns `true` if the recipients or the repository ID have changed, which the user can
     /// accept. A change that affects only the signature is fixed by signing again.
     #[must_use]
-    pub(crate) const fn is_content_change(&self) -> bool {
+    pub const fn is_content_change(&self) -> bool {
         !self.added.is_empty() || !self.removed.is_empty() || self.repository_id.is_some()
     }
 }

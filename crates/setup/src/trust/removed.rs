@@ -10,7 +10,7 @@ use etcdr_schemas::{Notice, NoticeKind};
 use serde::{Deserialize, Serialize};
 
 use super::recipients::{ListedRecipients, PinState};
-use crate::setup::state::{self, StateFolder};
+use crate::state::{self, StateFolder};
 
 /// The configured recipients that this host has seen in one repository's `etcdr.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,14 +3,13 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use etcdr_backup::lookup::keyspace::Keyspace;
 use etcdr_restore_engine::kubernetes::{
     self, ComparedState, Continuation, KeyFilter, Summarize, VisitDifference,
 };
 use etcdr_restore_engine::plan::Selection;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
-
-use crate::lookup::keyspace::Keyspace;
 
 /// Two keyspaces that are being compared.
 pub(crate) struct KeyComparison {

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use etcdr_backup::lookup::keyspace::Keyspace;
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
@@ -14,8 +15,7 @@ use tokio::task::spawn_blocking;
 use super::content::{Content, Digest};
 use super::{DiffRules, Differences};
 use crate::Error;
-use crate::lookup::keyspace::Keyspace;
-use crate::support::object_keys::object_id;
+use crate::object_keys::object_id;
 
 /// The maximum length of the names in one command. Linux limits the argument of `sh -c` to 128 KiB.
 const MAX_COMMAND_BYTES: usize = 64 << 10;

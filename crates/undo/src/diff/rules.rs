@@ -1,16 +1,16 @@
 //! Decides which keys a comparison reads, which it omits, and which values it may show.
 
+use etcdr_backup::lookup::keyspace::find_saved_encryption_configs;
 use etcdr_restore_engine::kubernetes::{
     KeyState, Object, ObjectKey, Role, Selector, value_checksum,
 };
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::at_rest::EncryptionConfig;
 
 use super::content::Content;
 use super::fields::Visibility;
 use super::undecrypted::UndecryptedValues;
 use crate::Error;
-use crate::lookup::keyspace::find_saved_encryption_configs;
-use crate::setup::settings::Settings;
-use crate::support::at_rest::EncryptionConfig;
 
 /// The options of a comparison.
 #[derive(Clone)]

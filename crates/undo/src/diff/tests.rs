@@ -2,10 +2,10 @@
 
 use etcdr_restore_engine::kubernetes::{self, ObjectName, Selector};
 use etcdr_schemas::Revision;
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::support::at_rest::EncryptionConfig;
 
 fn rules(selector: Selector) -> DiffRules {
     DiffRules { selector, all_kinds: false, detail: Detail::Fields, encryption: Vec::new() }

@@ -4,17 +4,19 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use chrono::TimeDelta;
+use etcdr_backup::archive::{
+    ChangeQuery, ScannedChange, SurveyedTimeline, scan_timelines, survey_period,
+};
+use etcdr_backup::lookup::keyspace::{KeysPosition, Keyspace};
 use etcdr_repository::Repository;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::ObjectWrite;
+use etcdr_setup::settings::Settings;
 use tokio::task::JoinSet;
 
 use super::content::{Content, Digest};
 use super::{DiffRules, Differences};
 use crate::Error;
-use crate::archive::{ChangeQuery, ScannedChange, SurveyedTimeline, scan_timelines, survey_period};
-use crate::lookup::keyspace::{KeysPosition, Keyspace};
-use crate::setup::settings::Settings;
 
 /// The maximum number of listed writes of one object.
 const MAX_LISTED_WRITES: usize = 10;

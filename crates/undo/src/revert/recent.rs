@@ -10,22 +10,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_backup::archive::{
+    ChangeQuery, Finder, ScannedChange, Stretch, SurveyedTimeline, find_stretches, scan_timelines,
+    survey_period,
+};
+use etcdr_backup::lookup::keyspace::{KeysPosition, Keyspace};
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::report::{RecentChange, RecentChangesReport};
 use etcdr_schemas::{NoticeKind, Revision, SnapshotId, Subcommand, message};
+use etcdr_setup::settings::Settings;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::commands::Commands;
 use crate::Error;
-use crate::archive::{
-    ChangeQuery, Finder, ScannedChange, Stretch, SurveyedTimeline, find_stretches, scan_timelines,
-    survey_period,
-};
 use crate::diff::{DiffRules, MAX_ARCHIVE_DELAY, TIME_MARGIN, stale_archive_warning};
-use crate::lookup::keyspace::{KeysPosition, Keyspace};
-use crate::setup::settings::Settings;
 
 mod busy;
 mod groups;
@@ -328,7 +328,7 @@ fn starts(id: &SnapshotId, stretch: &Stretch, last: Revision) -> bool {
 async fn read_previous(
     snapshot: &Keyspace,
     keys: HashSet<Vec<u8>>,
-) -> Result<PreviousVersions, Error> {
+) -> Result<PreviousVersions, etcdr_backup::Error> {
     snapshot
         .read(move |reader| {
             let choose = |at: RowKey, record: &KeyValue<'_>| {

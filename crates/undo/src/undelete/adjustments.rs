@@ -6,17 +6,17 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
+use etcdr_backup::Error;
+use etcdr_backup::archive::reading::changes::{ChangeQuery, scan_changes};
+use etcdr_backup::archive::reading::incidents::RemovalHistory;
+use etcdr_backup::archive::reading::incidents::grouping::MAX_GAP_WITHIN_NAMESPACE;
 use etcdr_schemas::Revision;
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::backups::Backups;
 use super::loss::{ArchivedDeletion, LastValue};
 use super::{InclusionReason, SavedObject};
-use crate::Error;
-use crate::archive::reading::changes::{ChangeQuery, scan_changes};
-use crate::archive::reading::incidents::RemovalHistory;
-use crate::archive::reading::incidents::grouping::MAX_GAP_WITHIN_NAMESPACE;
-use crate::support::object_keys::namespace_and_crd_keys;
-use crate::support::skipped::SkippedData;
+use crate::object_keys::namespace_and_crd_keys;
 
 /// The differences between a recovery point and the objects of the incidents that follow it.
 #[derive(Debug, Clone, Default)]

@@ -5,6 +5,10 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use etcdr_backup::Error;
+use etcdr_backup::archive::reading::incidents::removals::Removals;
+use etcdr_backup::archive::{Finder, PointName, Position, SearchScope};
+use etcdr_backup::lookup::keyspace::{Keyspace, KnownDeletions};
 use etcdr_node::Client;
 use etcdr_repository::{RecentSnapshots, newest};
 use etcdr_restore_engine::kubernetes::Selector;
@@ -12,17 +16,13 @@ use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{Diagnose as _, ExitCode, NoProgress, Progress, Revision, SnapshotId};
+use etcdr_setup::support::at_rest::EncryptionConfig;
+use etcdr_setup::support::skipped::{SkipReason, SkippedData};
 
 use super::loss::Point;
 use super::max_object_bytes;
 use super::reads::get_each_key;
 use super::states::{KeyStates, PointStates, read_facts, read_states};
-use crate::Error;
-use crate::archive::reading::incidents::removals::Removals;
-use crate::archive::{Finder, PointName, Position, SearchScope};
-use crate::lookup::keyspace::{Keyspace, KnownDeletions};
-use crate::support::at_rest::EncryptionConfig;
-use crate::support::skipped::{SkipReason, SkippedData};
 
 /// The maximum number of recovery points that one search reads.
 pub(super) const MAX_POINTS_READ: usize = 100;

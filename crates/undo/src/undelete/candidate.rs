@@ -1,16 +1,16 @@
 //! Decrypts and decodes the objects to restore, extracting the fields that the preflight checks.
 
 use bytes::Bytes;
+use etcdr_backup::archive::reading::incidents::removals::recorded_release;
 use etcdr_restore_engine::kubernetes::facts::{Details, ObjectFacts, Task};
 use etcdr_restore_engine::kubernetes::{
     Encoding, Metadata, ObjectKey, ObjectKind, Owner, Unreadable, decompress, encoding,
 };
 use etcdr_schemas::Sha256Digest;
+use etcdr_setup::support::at_rest::{EncryptionConfig, is_key_in_doubt};
 
 use super::SavedObject;
-use crate::archive::reading::incidents::removals::recorded_release;
-use crate::support::at_rest::{EncryptionConfig, is_key_in_doubt};
-use crate::support::object_keys::RegistryRoot;
+use crate::object_keys::RegistryRoot;
 
 /// The workload resources, whose controllers create pods or other workloads.
 const WORKLOAD_RESOURCES: [&str; 7] = [

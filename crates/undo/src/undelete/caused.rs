@@ -5,19 +5,19 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 
 use bytes::Bytes;
+use etcdr_backup::Error;
+use etcdr_backup::archive::reading::incidents::causes::{Parent, parents_of, roles_of};
+use etcdr_backup::archive::reading::incidents::removals::{KeyFacts, recorded_release};
+use etcdr_backup::lookup::keyspace::Reader;
 use etcdr_node::Client;
 use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::Revision;
+use etcdr_setup::support::at_rest::EncryptionConfig;
 
 use super::SavedObject;
 use super::reads::get_each_key;
-use crate::Error;
-use crate::archive::reading::incidents::causes::{Parent, parents_of, roles_of};
-use crate::archive::reading::incidents::removals::{KeyFacts, recorded_release};
-use crate::lookup::keyspace::Reader;
-use crate::support::at_rest::EncryptionConfig;
-use crate::support::object_keys::namespace_and_crd_keys;
+use crate::object_keys::namespace_and_crd_keys;
 
 /// The selected object whose deletion would have deleted another one.
 #[derive(Debug, Clone, PartialEq, Eq)]

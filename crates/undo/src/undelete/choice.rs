@@ -1,9 +1,13 @@
 //! Chooses the recovery points when the user specifies only the objects to restore.
 
+use etcdr_backup::archive::Finder;
+use etcdr_backup::archive::reading::incidents::RemovalHistory;
 use etcdr_node::Client;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{ExitCode, Notice, NoticeKind};
+use etcdr_setup::support::at_rest::EncryptionConfig;
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::Objects;
 use super::adjustments::Adjustments;
@@ -14,10 +18,6 @@ use super::names::NameGroup;
 use super::search::{Archive, find_losses};
 use super::source::ReadObjects;
 use crate::Error;
-use crate::archive::Finder;
-use crate::archive::reading::incidents::RemovalHistory;
-use crate::support::at_rest::EncryptionConfig;
-use crate::support::skipped::SkippedData;
 
 /// The maximum number of deletions or skipped backups to list.
 const MAX_LISTED: usize = 10;

@@ -11,14 +11,14 @@ use etcdr_node::{Client, Error};
 use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, WriteResult};
+use etcdr_setup::support::at_rest::EncryptionConfig;
+use etcdr_setup::support::stop::StopFlag;
 use tokio::time::{sleep, timeout};
 
 use super::live::LiveObject;
 use super::plan::PendingWrite;
 use super::reads::get_each_key;
 use super::write::Outcome;
-use crate::support::at_rest::EncryptionConfig;
-use crate::support::stop::StopFlag;
 
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use etcdr_restore_engine::kubernetes::facts::{CronSchedule, Task};
 use etcdr_schemas::ClusterName;
+use etcdr_setup::support::schedule::Schedule;
 
 use super::candidate::UndeleteCandidate;
-use crate::support::schedule::Schedule;
 
 /// A scheduled run that a CronJob's status does not record.
 pub(super) struct DueRun {

@@ -176,7 +176,7 @@ mod tests {
     use etcdr_restore_engine::kubernetes::Selector;
 
     use super::*;
-    use crate::archive::reading::incidents::tests::build_history;
+    use crate::scripted::build_history;
 
     /// Returns the findings for a namespace, or else for `-A`, if nothing has come back.
     fn findings_of(steps: &str, namespace: Option<&str>) -> Findings {

@@ -8,6 +8,9 @@
 //! unrelated. A cluster that was restored from a much earlier backup shares only the first records.
 
 use bytes::Bytes;
+use etcdr_backup::Error;
+use etcdr_backup::lookup::keyspace::{Reader, Record, Selected, Summary};
+use etcdr_backup::lookup::records::{KeySample, KeySampler, RecordEvidence, compare_with_cluster};
 use etcdr_node::Client;
 use etcdr_restore_engine::kubernetes::PREFIXES;
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
@@ -15,13 +18,10 @@ use etcdr_schemas::lineage::{Evidence, State};
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
 use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use serde::{Deserialize, Serialize};
 
 use super::reads::get_key_value;
-use crate::Error;
-use crate::lookup::keyspace::{Reader, Record, Selected, Summary};
-use crate::lookup::records::{KeySample, KeySampler, RecordEvidence, compare_with_cluster};
-use crate::support::at_rest::EncryptionConfig;
 
 /// The maximum length of a UID.
 const MAX_UID_BYTES: usize = 256;

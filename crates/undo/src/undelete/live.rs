@@ -9,14 +9,14 @@ use etcdr_restore_engine::kubernetes::{CRD_KEY_PREFIX, ObjectKey, ObjectKind};
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::report::undelete::PreviousVersion;
+use etcdr_setup::support::at_rest::EncryptionConfig;
 
 use super::candidate::{ObjectContent, UndeleteCandidate};
 use super::cron_job::DueRun;
 use super::options::Options;
 use super::reads::{get_each_key, list_keys};
 use super::restart::ControllerManager;
-use crate::support::at_rest::EncryptionConfig;
-use crate::support::object_keys::{
+use crate::object_keys::{
     ALLOCATION_RANGES, IP_ADDRESSES, NODES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES,
     RegistryRoot, SERVICE_ACCOUNTS, SERVICE_CIDRS, SERVICES, find_owner_kind,
     namespace_and_crd_keys,

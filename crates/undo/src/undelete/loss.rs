@@ -4,6 +4,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive::reading::incidents::grouping::{
+    Incident, Member, find_incidents, may_be_several_commands,
+};
+use etcdr_backup::archive::reading::incidents::removals::{Removal, Removals};
 use etcdr_repository::SnapshotName;
 use etcdr_repository::lineages::ArchivedChange;
 use etcdr_schemas::plural::counted;
@@ -11,11 +15,7 @@ use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{Revision, SnapshotId};
 
 use super::names::NameGroup;
-use crate::archive::reading::incidents::grouping::{
-    Incident, Member, find_incidents, may_be_several_commands,
-};
-use crate::archive::reading::incidents::removals::{Removal, Removals};
-use crate::support::object_keys::{describe_key, namespace_and_crd_keys};
+use crate::object_keys::{describe_key, namespace_and_crd_keys};
 
 /// The maximum number of earlier snapshots, or of later requests, to offer in place of a deletion.
 pub(super) const MAX_ALTERNATIVES: usize = 3;

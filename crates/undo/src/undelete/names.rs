@@ -1,8 +1,7 @@
 //! Splits a selection into the groups of names for which a deletion is searched separately.
 
+use etcdr_backup::archive::spans_all_kinds;
 use etcdr_restore_engine::kubernetes::{ObjectKey, ObjectName, Role, Selector};
-
-use crate::archive::spans_all_kinds;
 
 /// The requested names that share one deletion: a single object, or all wider selections.
 #[derive(Debug, Clone)]

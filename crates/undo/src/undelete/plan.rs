@@ -10,6 +10,7 @@ use etcdr_restore_engine::kubernetes::{
 use etcdr_schemas::Revision;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::undelete::{ObjectVerdict, PreviousVersion, Reason, UndeleteVerdict};
+use etcdr_setup::support::at_rest::EncryptionConfig;
 
 use super::candidate::UndeleteCandidate;
 use super::caused::without_uncaused;
@@ -19,8 +20,7 @@ use super::preflight::{self, CandidateDecision};
 use super::reads::get_each_key;
 use super::{Objects, SavedObject, schedule};
 use crate::diff::differing_paths;
-use crate::support::at_rest::EncryptionConfig;
-use crate::support::object_keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
+use crate::object_keys::{PERSISTENT_VOLUMES, namespace_and_crd_keys};
 
 /// A planned write of one object to the live cluster.
 #[derive(Debug, Clone)]

@@ -16,7 +16,7 @@ use super::InclusionReason;
 use super::candidate::{ObjectContent, UndeleteCandidate};
 use super::live::{LiveClusterState, LiveObject};
 use super::options::Options;
-use crate::support::object_keys::{RegistryRoot, SERVICES, describe_key, namespace_and_crd_keys};
+use crate::object_keys::{RegistryRoot, SERVICES, describe_key, namespace_and_crd_keys};
 
 mod definitions;
 mod leases;

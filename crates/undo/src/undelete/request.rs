@@ -4,12 +4,12 @@ use etcdr_node::{Client, ConnectOptions, Error, Metrics, Status};
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::report::undelete::{ClusterRelation, UndeleteTarget};
 use etcdr_schemas::{Notice, NoticeKind};
+use etcdr_setup::support::DEFAULT_QUOTA_BYTES;
+use etcdr_setup::support::at_rest::EncryptionConfig;
 
 use super::options::Options;
 use super::plan::Plan;
 use super::{MIN_OBJECT_BYTES_LIMIT, Objects};
-use crate::support::DEFAULT_QUOTA_BYTES;
-use crate::support::at_rest::EncryptionConfig;
 
 /// The objects to restore, and the cluster to restore them into.
 #[derive(Clone, Copy)]

@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
+use etcdr_backup::save::watch_gate::WatchGate;
 use etcdr_node::{Client, Error, WatchEvent};
 use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_restore_engine::mvcc::KeyValue;
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd as pb;
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use tokio::time::timeout;
 
 use super::candidate::ObjectContent;
 use super::reads::{get_at_revision, get_key_value};
-use crate::save::watch_gate::WatchGate;
-use crate::support::at_rest::EncryptionConfig;
-use crate::support::object_keys::RegistryRoot;
+use crate::object_keys::RegistryRoot;
 
 /// The maximum number of revisions to read after a restart, which limits the load on etcd.
 const MAX_REVISIONS_SINCE_RESTART: i64 = 100_000;

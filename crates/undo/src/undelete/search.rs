@@ -7,7 +7,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_backup::archive::reading::changes::ScannedPeriod;
+use etcdr_backup::archive::reading::gaps::Stretch;
+use etcdr_backup::archive::reading::incidents::removals::Removals;
+use etcdr_backup::archive::reading::incidents::{RemovalHistory, read_removals};
+use etcdr_backup::archive::{HistoryQuestion, spans_all_kinds};
 use etcdr_schemas::SnapshotId;
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::backups::Backups;
 use super::findings::{AMBIGUITY_PERIOD, Findings};
@@ -15,12 +21,6 @@ use super::loss::{Evidence, Loss, Point, Since};
 use super::names::NameGroup;
 use super::states::KeyStates;
 use crate::Error;
-use crate::archive::reading::changes::ScannedPeriod;
-use crate::archive::reading::gaps::Stretch;
-use crate::archive::reading::incidents::removals::Removals;
-use crate::archive::reading::incidents::{RemovalHistory, read_removals};
-use crate::archive::{HistoryQuestion, spans_all_kinds};
-use crate::support::skipped::SkippedData;
 
 /// The periods of the change archive to search. They start short because most deletions are recent.
 const SEARCH_PERIODS: [TimeDelta; 4] =
@@ -237,7 +237,7 @@ impl<'p, 'a> Pass<'p, 'a> {
         }
         // The cluster may have been replaced by one that archives no changes.
         match self.backups.snapshots.iter().find(|id| covers(stretch, **id)) {
-            Some(own) => self.backups.precedes_break(*own).await,
+            Some(own) => Ok(self.backups.precedes_break(*own).await?),
             None => Ok(false),
         }
     }

@@ -3,25 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use etcdr_backup::Error;
+use etcdr_backup::archive::spans_all_kinds;
+use etcdr_backup::get::ChosenKeyspace;
+use etcdr_backup::lookup::keyspace::{KeyMatches, Keyspace, Reader, Record, Selected, Summary};
 use etcdr_restore_engine::kubernetes::facts::Details;
 use etcdr_restore_engine::kubernetes::{ObjectKey, Selector};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::Revision;
+use etcdr_setup::support::at_rest::EncryptionConfig;
+use etcdr_setup::support::key_prefix::resource_kind_prefix;
 
 use super::adjustments::Adjustments;
 use super::candidate::UndeleteCandidate;
 use super::caused::find_caused;
 use super::identity::SourceIdentity;
 use super::{InclusionReason, Objects, SavedObject, max_object_bytes};
-use crate::Error;
-use crate::archive::spans_all_kinds;
-use crate::get::ChosenKeyspace;
-use crate::lookup::keyspace::{KeyMatches, Keyspace, Reader, Record, Selected, Summary};
-use crate::support::at_rest::EncryptionConfig;
-use crate::support::key_prefix::resource_kind_prefix;
-use crate::support::object_keys::{
-    is_pvc_key_with_prefix, namespace_and_crd_keys, pvc_key_prefixes,
-};
+use crate::object_keys::{is_pvc_key_with_prefix, namespace_and_crd_keys, pvc_key_prefixes};
 
 /// The result of [`read_objects`].
 #[derive(Debug)]

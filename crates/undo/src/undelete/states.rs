@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
+use etcdr_backup::Error;
+use etcdr_backup::archive::reading::incidents::removals::KeyFacts;
+use etcdr_backup::lookup::keyspace::{KnownDeletions, Reader, Record, Selected, Summary};
 use etcdr_restore_engine::kubernetes::{Role, Selector};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 
-use crate::Error;
-use crate::archive::reading::incidents::removals::KeyFacts;
-use crate::lookup::keyspace::{KnownDeletions, Reader, Record, Selected, Summary};
-use crate::support::object_keys::namespace_and_crd_keys;
+use crate::object_keys::namespace_and_crd_keys;
 
 /// The selected keys at a recovery point.
 pub(super) type KeyStates = BTreeMap<Vec<u8>, KeyState>;

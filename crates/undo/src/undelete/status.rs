@@ -8,11 +8,11 @@ use bytes::Bytes;
 use etcdr_node::{Client, Error};
 use etcdr_restore_engine::kubernetes::{Object, ObjectKey, UnknownFields};
 use etcdr_schemas::report::undelete::{Reason, ReasonCode};
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use serde_json::Value;
 
 use super::plan::Plan;
 use super::reads::get_each_key;
-use crate::support::at_rest::EncryptionConfig;
 
 /// The groups of the built-in kinds that are stored like custom resources.
 const BUILT_IN_GROUPS: [&str; 2] = ["apiextensions.k8s.io", "apiregistration.k8s.io"];

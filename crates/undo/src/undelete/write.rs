@@ -8,11 +8,11 @@ use etcdr_node::{Client, Error, GuardedChange};
 use etcdr_schemas::Revision;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, WriteResult};
+use etcdr_setup::support::stop::StopFlag;
 use futures_util::{StreamExt as _, stream};
 
 use super::plan::{PendingWrite, Plan};
 use super::{MAX_CONCURRENT_REQUESTS, batches};
-use crate::support::stop::StopFlag;
 
 /// The result of applying a plan.
 #[derive(Debug, Default)]

@@ -3,6 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive::read_timelines;
+use etcdr_backup::reports::audits::EarlierAudits;
+use etcdr_backup::verify;
 use etcdr_repository::ListingScope::Everything;
 use etcdr_repository::inventory::OrphanImage;
 use etcdr_repository::{
@@ -15,6 +18,7 @@ use etcdr_schemas::report::{
     AuditVerdict, Finding, Level, Severity,
 };
 use etcdr_schemas::{AuditId, ClusterName, SnapshotId};
+use etcdr_setup::trust::memory::Fault;
 use futures_util::StreamExt;
 
 use super::findings::Findings;
@@ -26,10 +30,6 @@ use super::{
     AuditRequest, Error, Limits, choose, compare, kinds, recipients, secondaries, segments,
     sequence,
 };
-use crate::archive::read_timelines;
-use crate::reports::audits::EarlierAudits;
-use crate::setup::trust::memory::Fault;
-use crate::verify;
 
 /// The state of an audit before any snapshot data is read.
 pub(super) struct MetadataAudit {

@@ -2,10 +2,9 @@
 //! killed.
 
 use chrono::{DateTime, Duration, Utc};
+use etcdr_backup::reports;
 use etcdr_repository::{AuditReportName, Error as RepositoryError, Repository, SigningKey};
 use etcdr_schemas::report::AuditReport;
-
-use crate::reports;
 
 /// The location to which audit reports are written.
 #[derive(Debug)]

@@ -6,6 +6,12 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_backup::lookup::files::{
+    ClusterFiles, Fetcher, FileFetchBudget, FoundFile, FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES,
+    MAX_FILES, MAX_RECENT_FILES, configured_target_age,
+};
+use etcdr_backup::reports::audits::EarlierAudits;
+use etcdr_backup::{Error as BackupError, verify};
 use etcdr_repository::{Candidate, Repository, SnapshotTime, VerificationStatus};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
@@ -13,17 +19,12 @@ use etcdr_schemas::report::{
     FindingKind, Level, Severity,
 };
 use etcdr_schemas::{Diagnose, ExitCode, NoProgress, NoticeKind, Progress};
+use etcdr_setup::Clock;
 
 use super::checkpoints::AuditCheckpointWriter;
 use super::findings::Findings;
 use super::verifier::{AuditQueue, MAX_FINDINGS_PER_SNAPSHOT};
 use super::{AuditRequest, Audited, Budget, Error, Stop, baseline, choose, kinds, sequence};
-use crate::lookup::files::{
-    ClusterFiles, Fetcher, FileFetchBudget, FoundFile, FreshnessCheck, MAX_COMPARISON_TOTAL_BYTES,
-    MAX_FILES, MAX_RECENT_FILES, configured_target_age,
-};
-use crate::reports::audits::EarlierAudits;
-use crate::{Clock, verify};
 
 /// A file that is still being written.
 const FILE_INCOMPLETE: FindingKind = FindingKind {
@@ -346,11 +347,11 @@ async fn verify_external_snapshot(
             Ok(report) => (report.findings, report.passed.last().copied()),
             Err(error) => (vec![error_finding(file, &error)], None),
         },
-        Err(Error::UnusableFile { state: state @ FileState::Incomplete, reason, .. }) => {
+        Err(BackupError::UnusableFile { state: state @ FileState::Incomplete, reason, .. }) => {
             file.mark_unusable(state, reason);
             return Ok(None);
         }
-        Err(error) if !error.is_permanent() => return Err(error),
+        Err(error) if !error.is_permanent() => return Err(error.into()),
         Err(error) => (vec![error_finding(file, &error)], None),
     };
 

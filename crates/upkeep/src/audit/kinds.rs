@@ -1,10 +1,9 @@
 //! Defines the kinds of findings that are specific to audits. Findings inside a snapshot use the
-//! kinds of [`crate::verify`] and of the restore engine.
+//! kinds of [`etcdr_backup::verify`] and of the restore engine.
 
+use etcdr_backup::verify;
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::report::{FindingKind, Severity};
-
-use crate::verify;
 
 const USE_ANOTHER: &str = verify::OBJECT_DAMAGED.advice;
 const INVESTIGATE_TAMPERING: &str = "Find out who modified the repository before you trust it. If \
@@ -52,7 +51,7 @@ kinds! {
     /// The storage backend does not support conditional writes, so two agents can acquire the same
     /// lock.
     STORE_UNCONDITIONAL = "store.unconditional", Notice,
-        crate::setup::write_condition::UNCONDITIONAL_ADVICE;
+        etcdr_setup::write_condition::UNCONDITIONAL_ADVICE;
     /// The snapshot data that a manifest refers to is missing.
     IMAGE_MISSING = "image.missing", Damage, USE_ANOTHER,
         [(Subcommand::SnapshotList, &[])];

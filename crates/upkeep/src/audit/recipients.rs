@@ -10,10 +10,10 @@ use chrono::TimeDelta;
 use etcdr_repository::layout;
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::report::{AuditReader, Finding};
+use etcdr_setup::trust::TrustedRecipients;
 
 use super::kinds;
 use super::manifest_facts::{AuditedManifest, ManifestDetails};
-use crate::setup::trust::TrustedRecipients;
 
 /// The maximum number of distinct recipients that are counted.
 const MAX_COUNTED_RECIPIENTS: usize = 100;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use etcdr_backup::lookup::replicas::SecondarySnapshots;
 use etcdr_repository::{Candidate, Clusters, Ledger};
 use etcdr_schemas::SnapshotId;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Finding;
 
 use super::kinds;
-use crate::lookup::replicas::SecondarySnapshots;
 
 /// The snapshots that exist in a secondary repository, but were neither found in nor deleted from
 /// the audited repository.

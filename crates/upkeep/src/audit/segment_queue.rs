@@ -7,6 +7,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive::graph::coverage;
+use etcdr_backup::archive::reading::check::{self, ArchiveHeaders, SegmentOutcome};
+use etcdr_backup::reports::audits::EarlierPass;
 use etcdr_repository::ListedSegment;
 use etcdr_schemas::Revision;
 use etcdr_schemas::report::{
@@ -17,9 +20,6 @@ use etcdr_schemas::stream::{SegmentKind, TimelineId};
 
 use super::choose::sample_size;
 use super::sharing::Reverification;
-use crate::archive::graph::coverage;
-use crate::archive::reading::check::{self, ArchiveHeaders, SegmentOutcome};
-use crate::reports::audits::EarlierPass;
 
 /// The maximum number of ranges in a report. The segments of further ranges are verified again.
 const MAX_VERIFIED_RANGES: usize = 10_000;

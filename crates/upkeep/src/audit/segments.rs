@@ -3,18 +3,19 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::Error as BackupError;
+use etcdr_backup::archive::reading::check::{self, ArchiveHeaders, SegmentOutcome};
+use etcdr_backup::archive::{Finder, PointName};
 use etcdr_repository::{Error as RepositoryError, Identities, Lineages, Listing, Repository};
 use etcdr_schemas::report::{AuditState, Finding, Level};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, Progress, SnapshotId};
+use etcdr_setup::Clock;
 
 use super::choose::Budget;
 use super::manifest_facts::AuditedSnapshots;
 use super::segment_queue::{NeededChanges, Needs, SegmentQueue};
 use super::verifier::AuditQueue;
 use super::{AuditRequest, Stop, kinds, sequence};
-use crate::archive::reading::check::{self, ArchiveHeaders, SegmentOutcome};
-use crate::archive::{Finder, PointName};
-use crate::{Clock, Error};
 
 /// Reads the segment headers. Returns them with the problems that they show, and with the changes
 /// that are in this host's local state but have disappeared.
@@ -94,7 +95,7 @@ pub(super) async fn find_needs(
     let no_identities = Identities::none();
     let finder = Finder::new(repository, cluster, &no_identities, now);
     let newest = match Box::pin(finder.find(PointName::Now, None)).await {
-        Err(Error::NotCovered { before: Some(reached), .. }) => {
+        Err(BackupError::NotCovered { before: Some(reached), .. }) => {
             Box::pin(finder.find(PointName::Revision(reached), None)).await
         }
         newest => newest,

@@ -5,17 +5,19 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
+use etcdr_backup::verify;
 use etcdr_repository::{Identities, Overlap, Repository, Work};
 use etcdr_schemas::report::{
     AuditOutcome, AuditReport, AuditResult, AuditState, Finding, Level, Severity, VerifyVerdict,
 };
 use etcdr_schemas::{ClusterName, Diagnose, ExitCode, NoProgress, Progress, SnapshotId};
+use etcdr_setup::Clock;
 use futures_util::StreamExt as _;
 
 use super::choose::{self, Budget};
 use super::manifest_facts::{AuditedSnapshots, ManifestState};
 use super::{Stop, kinds};
-use crate::{Clock, Error, verify};
+use crate::Error;
 
 /// The maximum number of findings that are retained for one snapshot.
 pub(super) const MAX_FINDINGS_PER_SNAPSHOT: usize = 20;

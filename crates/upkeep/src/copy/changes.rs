@@ -5,6 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use etcdr_backup::archive::graph::timeline_records::{ResolvedTimelineRecord, is_corruption};
+use etcdr_backup::archive::{
+    MergedSegmentCheck, ShortSegmentPasses, delete_merged_segments, find_merged_segments,
+    read_timeline_record,
+};
 use etcdr_repository::{
     Error as RepositoryError, Ledger, ListedSegment, Repository, StoreFault, TransferError, Turn,
 };
@@ -12,14 +17,9 @@ use etcdr_schemas::report::CopiedChanges;
 use etcdr_schemas::repository::CopyRecord;
 use etcdr_schemas::stream::{SegmentHeader, SegmentKind, TimelineId};
 use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
+use etcdr_setup::backup_cache::{BackupCacheLoader, merge_listings};
 
 use super::Error;
-use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, is_corruption};
-use crate::archive::{
-    MergedSegmentCheck, ShortSegmentPasses, delete_merged_segments, find_merged_segments,
-    read_timeline_record,
-};
-use crate::backup_cache::{BackupCacheLoader, merge_listings};
 
 /// The parameters of a copy of a cluster's change archive.
 pub struct CopyChanges<'a> {

@@ -4,6 +4,9 @@
 use std::collections::BTreeSet;
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::Error as BackupError;
+use etcdr_backup::lookup::files::{self, ClusterFiles, Fetcher, FoundFile};
+use etcdr_backup::save::import::{self, ImportRequest, TakenAt};
 use etcdr_repository::{LoadedManifest, Recipients, Repository, unpack};
 use etcdr_schemas::diagnose::wrap_in_io_error;
 use etcdr_schemas::plural::counted;
@@ -11,12 +14,11 @@ use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, CopyReport, CopyTotals,
 use etcdr_schemas::{
     ClusterName, Diagnose as _, ExitCode, HasNotices as _, NoticeKind, SnapshotId,
 };
+use etcdr_setup::settings::Settings;
+use etcdr_setup::{Clock, Error as SetupError};
 
 use super::Wanted;
-use crate::lookup::files::{self, ClusterFiles, Fetcher, FoundFile};
-use crate::save::import::{self, ImportRequest, TakenAt};
-use crate::setup::settings::Settings;
-use crate::{Clock, Error};
+use crate::Error;
 
 /// The parameters of a copy of external snapshots.
 pub struct CopyFiles<'a> {
@@ -62,7 +64,7 @@ impl CopyFiles<'_> {
         for (file, row) in rows.iter_mut().filter(|(_, row)| row.outcome == CopyOutcome::Missing) {
             let fetched = match self.fetcher.fetch(file).await {
                 Ok(fetched) => fetched,
-                Err(error @ (Error::UnusableFile { .. } | Error::LockedFile(_))) => {
+                Err(error @ (BackupError::UnusableFile { .. } | BackupError::LockedFile(_))) => {
                     mark_rejected(row, &error);
                     continue;
                 }
@@ -74,7 +76,9 @@ impl CopyFiles<'_> {
 
             match self.import(&fetched, recipients, clock).await {
                 Ok(id) => (row.id, row.outcome) = (id, CopyOutcome::Copied),
-                Err(Error::Engine(error)) if error.exit_code() == ExitCode::Damaged => {
+                Err(Error::Setup(SetupError::Engine(error)))
+                    if error.exit_code() == ExitCode::Damaged =>
+                {
                     mark_rejected(row, &file.unusable_error(FileState::Damaged, error.to_string()));
                 }
                 Err(error) => {
@@ -204,11 +208,11 @@ fn file_report_entry(
 }
 
 /// Marks a row as corrupt, incomplete or rejected, depending on `error`.
-fn mark_rejected(row: &mut CopiedSnapshot, error: &Error) {
+fn mark_rejected(row: &mut CopiedSnapshot, error: &BackupError) {
     row.reason = Some(error.to_string());
     row.outcome = match error {
-        Error::UnusableFile { state: FileState::Damaged, .. } => CopyOutcome::Damaged,
-        Error::UnusableFile { state: FileState::Incomplete, .. } => CopyOutcome::Incomplete,
+        BackupError::UnusableFile { state: FileState::Damaged, .. } => CopyOutcome::Damaged,
+        BackupError::UnusableFile { state: FileState::Incomplete, .. } => CopyOutcome::Incomplete,
         _ => CopyOutcome::Refused,
     };
 }

@@ -4,45 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive::{KnownSnapshots, Wanted};
 use etcdr_repository::{ClusterObjects, Inventory, ListingScope, Repository};
 use etcdr_schemas::report::{CopiedSnapshot, CopyOutcome, Unusable};
 use etcdr_schemas::{ClusterName, SnapshotId};
 
 use super::Error;
-use crate::archive::KnownSnapshots;
-
-/// The selection of snapshots to copy.
-#[derive(Debug, Clone)]
-pub enum Wanted {
-    /// All snapshots that the destination lacks, except those that were deleted from it.
-    All,
-    /// Like [`Wanted::All`], but only the snapshots saved at or after this time, and older ones
-    /// that are needed to restore the end of a lineage.
-    Since(DateTime<Utc>),
-    /// The given snapshots, even if they were deleted from the destination.
-    Named(Vec<SnapshotId>),
-}
-
-impl Wanted {
-    /// Returns `true` if the snapshot `id` of the repository with this inventory is selected.
-    pub(crate) fn includes(
-        &self,
-        id: &SnapshotId,
-        inventory: &Inventory,
-        needed_by_ends: Option<&BTreeSet<SnapshotId>>,
-        now: DateTime<Utc>,
-    ) -> bool {
-        match self {
-            Self::All => true,
-            Self::Since(time) => {
-                let stored_at = inventory.objects.stored_at.get(id).copied();
-                let saved_at = if id.time() > now { stored_at.unwrap_or(now) } else { id.time() };
-                saved_at >= *time || needed_by_ends.is_some_and(|it| it.contains(id))
-            }
-            Self::Named(ids) => ids.contains(id),
-        }
-    }
-}
 
 /// The snapshots of one cluster in the source and destination repositories.
 #[derive(Debug, Clone)]

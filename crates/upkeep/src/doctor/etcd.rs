@@ -4,18 +4,20 @@
 
 use std::time::Duration;
 
+use etcdr_backup::save::health::{self, ClusterHealth};
+use etcdr_backup::save::query::{
+    ETCD_QUERY_TIMEOUT, FailedQuery, OptionalEtcdQuery, run_optional_query,
+};
+use etcdr_backup::save::source::SourceMember;
+use etcdr_backup::save::{AgreementPolicy, source};
 use etcdr_node::{Client, Error as NodeError, Metrics, Status};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Checked;
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{MemberId, Message, Revision, Subcommand, message};
+use etcdr_setup::support::response_timeout::response_timeout;
 
 use super::ConfigChecker;
-use crate::save::health::{self, ClusterHealth};
-use crate::save::query::{ETCD_QUERY_TIMEOUT, FailedQuery, OptionalEtcdQuery, run_optional_query};
-use crate::save::source::SourceMember;
-use crate::save::{AgreementPolicy, source};
-use crate::support::response_timeout::response_timeout;
 
 /// The timeout for the first bytes of a snapshot stream. The check reads no further.
 const SNAPSHOT_FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);

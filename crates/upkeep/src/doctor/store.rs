@@ -2,17 +2,18 @@
 //! writes and deletion.
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::lookup::files::FileRepository;
 use etcdr_repository::{Error, Repository, SnapshotName, StoreFault};
 use etcdr_schemas::config::CopyConfig;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{Checked, UpkeepTask};
+use etcdr_setup::Clock;
+use etcdr_setup::alias::{self, Relation};
+use etcdr_setup::write_condition::{self, ProbeResult, ProbeWriter};
 use tokio::time::Instant;
 
 use super::ConfigChecker;
-use crate::lookup::files::FileRepository;
-use crate::setup::alias::{self, Relation};
-use crate::setup::write_condition::{self, ProbeResult, ProbeWriter};
-use crate::{Clock, status};
+use crate::status;
 
 /// The largest difference between the clocks of this host and the storage backend that causes no
 /// warning.
@@ -165,7 +166,8 @@ impl ConfigChecker<'_> {
             match relation {
                 Relation::Distinct => {}
                 Relation::Same => {
-                    return self.record_failed(check, &crate::Error::OneRepository { name, other });
+                    return self
+                        .record_failed(check, &etcdr_setup::Error::OneRepository { name, other });
                 }
                 Relation::Replica => {
                     detail += &format!("; it is a full copy of repository {other}");

@@ -1,13 +1,13 @@
 //! Recognizes a host that only prunes or only runs drills, and checks what that task needs.
 
 use etcdr_node::Client;
+use etcdr_platform::host_role::find_member;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::{Checked, UpkeepTask};
+use etcdr_setup::settings::Settings;
 
 use super::ConfigChecker;
 use crate::Error;
-use crate::platform::host_role::find_member;
-use crate::setup::settings::Settings;
 
 /// Returns the only task of this host, or `None` if the host may take backups.
 pub(super) async fn detect_task(settings: &Settings) -> Option<UpkeepTask> {

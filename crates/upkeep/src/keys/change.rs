@@ -6,10 +6,11 @@ use etcdr_repository::{
     Error as RepositoryError, InfoSignature, PublicKey, Recipients, Repository, SigningKey,
 };
 use etcdr_schemas::report::KeyChangeReport;
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::{self, Accepted};
 
 use super::Error;
-use crate::setup::settings::Settings;
-use crate::setup::trust::{self, Accepted};
 
 /// A change to a repository's recipient list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -126,10 +127,10 @@ async fn require_accepted_recipients(
 ) -> Result<(), Error> {
     let change = match trust::assess_recipients(settings, repository, now).await {
         Ok(weighed) => weighed.decision.change.filter(trust::recipients::Change::is_content_change),
-        Err(Error::Repository(RepositoryError::UntrustedRecipients { reason })) => {
+        Err(SetupError::Repository(RepositoryError::UntrustedRecipients { reason })) => {
             return Err(Error::RepositoryChanged { change: reason });
         }
-        Err(error) => return Err(error),
+        Err(error) => return Err(error.into()),
     };
 
     match change {

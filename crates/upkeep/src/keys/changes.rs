@@ -1,13 +1,13 @@
 //! Reads the recipients of the segments in the change archive.
 
+use etcdr_backup::archive::ShortSegmentPasses;
 use etcdr_repository::{Error, ListedSegment, Recipients, Repository, StoreFault, Work};
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::stream::{SegmentKind, TimelineId};
+use etcdr_setup::backup_cache::merge_listings;
 use futures_util::TryStreamExt as _;
 
 use super::survey::recipient_set;
-use crate::archive::ShortSegmentPasses;
-use crate::backup_cache::merge_listings;
 
 /// A segment with its recipients. The list is empty if the header is corrupt or does not record it.
 type SegmentRecipients = (ListedSegment, Vec<String>);

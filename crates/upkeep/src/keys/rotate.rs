@@ -30,12 +30,12 @@ use etcdr_schemas::{
     ClusterName, Diagnose as _, ExitCode, HasNotices as _, NoticeKind, Progress, Sha256Digest,
     SnapshotId,
 };
+use etcdr_setup::Clock;
+use etcdr_setup::trust::memory::Memory;
 use serde_json::Map;
 
 use super::survey::KeyRotationPlan;
 use super::{Error, changes};
-use crate::Clock;
-use crate::setup::trust::memory::Memory;
 
 /// The number of snapshots whose deletion is logged together.
 const SNAPSHOTS_PER_BATCH: usize = 64;

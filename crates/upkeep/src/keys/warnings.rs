@@ -2,8 +2,7 @@
 
 use etcdr_schemas::report::KeyChangeReport;
 use etcdr_schemas::{Notice, NoticeKind};
-
-use crate::setup::settings::Settings;
+use etcdr_setup::settings::Settings;
 
 /// Returns a warning if this host's configuration overrides the new recipients, or if its local
 /// state could not record them.

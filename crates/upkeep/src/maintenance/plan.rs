@@ -4,13 +4,13 @@ use std::fmt;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::save::parse_alarm;
 use etcdr_schemas::config::DefragmentConfig;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::{MemberId, Revision, Subcommand};
 
 use super::{MemberState, ObservedMember};
-use crate::save::parse_alarm;
 
 /// The maximum number of revisions by which a member may lag behind the most recent member. A
 /// member that lags further may be receiving a snapshot from the leader, and no member may be

@@ -14,6 +14,9 @@ use etcdr_node::{Client, ConnectOptions, Error as NodeError};
 use etcdr_schemas::config::DefragmentConfig;
 use etcdr_schemas::units::{Span, format_bytes};
 use etcdr_schemas::{MemberId, Revision};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::support::DEFAULT_QUOTA_BYTES;
+use etcdr_setup::support::stop::StopFlag;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -21,8 +24,6 @@ use crate::Error;
 use crate::maintenance::{
     self, Members, ObservedMember, Refusal, RoundConditions, RoundEvent, plan,
 };
-use crate::support::DEFAULT_QUOTA_BYTES;
-use crate::support::stop::StopFlag;
 
 mod failure;
 mod usage;
@@ -98,7 +99,7 @@ pub async fn reclaim(
     tokio::select! {
         outcome = run(request, progress) => outcome.map_err(|error| match error {
             // Wrap the error, because its own diagnosis would report that etcd was not modified.
-            Error::Node(error) => Failure::Etcd(error).into(),
+            Error::Setup(SetupError::Node(error)) => Failure::Etcd(error).into(),
             other => other,
         }),
         () = stop.raised() => Err(Failure::Interrupted.into()),

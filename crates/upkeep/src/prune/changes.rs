@@ -1,15 +1,15 @@
 //! Deletes expired changes from the change archive, without pruning snapshots.
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_backup::archive::{self, KnownSnapshots};
+use etcdr_backup::reports::audits;
 use etcdr_repository::sweep::SweepOptions;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::stream::SegmentKind;
 use etcdr_schemas::{Diagnose as _, ExitCode};
+use etcdr_setup::settings::Settings;
 
 use crate::Error;
-use crate::archive::{self, KnownSnapshots};
-use crate::reports::audits;
-use crate::setup::settings::Settings;
 
 /// The age that a page of the deletion log must have before it is merged with others.
 const LOG_PAGE_GRACE_PERIOD: TimeDelta = TimeDelta::days(1);

@@ -14,7 +14,7 @@ use crate::Error;
 
 /// Returns those deletions of the dry run `plan` that an earlier prune must have avoided on
 /// purpose, and the recorded policy if it differs.
-pub(crate) async fn find_kept_on_purpose(
+pub async fn find_kept_on_purpose(
     repository: &Repository,
     plan: &PruneReport,
 ) -> Result<(Vec<SnapshotId>, Option<Retention>), Error> {

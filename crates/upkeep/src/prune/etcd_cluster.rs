@@ -1,14 +1,15 @@
 //! Deletes all backups of one etcd cluster that shares a cluster name, such as a rehearsal's.
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive;
 use etcdr_repository::{Candidate, Clusters, Repository};
 use etcdr_schemas::report::{DeleteReport, PruneOutcome};
 use etcdr_schemas::{ClusterId, ClusterName, HasNotices as _, NoticeKind, SnapshotId};
+use etcdr_setup::settings::Settings;
 
 use super::manual::delete_and_forget;
 use super::read_prune_input;
-use crate::setup::settings::Settings;
-use crate::{Error, archive};
+use crate::Error;
 
 /// Returns the snapshots that [`delete_etcd_cluster`] deletes.
 ///

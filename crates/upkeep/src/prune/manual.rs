@@ -1,14 +1,15 @@
 //! Adds the rules for deletions that a user starts, possibly on a host without an agent.
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive;
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::report::DeleteReport;
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::memory::Memory;
 
-use crate::setup::settings::Settings;
-use crate::setup::trust::memory::Memory;
-use crate::{Error, archive};
+use crate::Error;
 
 /// Returns how long a prune on this host must keep archived changes.
 ///

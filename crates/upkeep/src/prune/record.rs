@@ -6,6 +6,7 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::report::{PruneReport, UpkeepOutcome, UpkeepRun};
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, NoticeKind};
+use etcdr_setup::Error as SetupError;
 use tokio::time::timeout;
 
 use super::Mode;
@@ -32,7 +33,10 @@ pub(super) async fn record_result(
         (Mode::DryRun, _) => return result,
         // An invalid policy or a missing signing key is rejected before the prune starts.
         (_, Err(error)) if error.exit_code() == ExitCode::Usage => return result,
-        (_, Err(Error::Repository(RepositoryError::UnsignedDeletion { .. }))) => return result,
+        (
+            _,
+            Err(Error::Setup(SetupError::Repository(RepositoryError::UnsignedDeletion { .. }))),
+        ) => return result,
         (_, Err(_)) => UpkeepOutcome::Incomplete,
         (_, Ok(report)) if needs_attention(report) => UpkeepOutcome::Warnings,
         (_, Ok(_)) => UpkeepOutcome::Ok,

@@ -1,6 +1,8 @@
 //! Reads the results of a cluster's recent drills and its last audit.
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::lookup::files::ClusterFiles;
+use etcdr_backup::reports::{self, ReportReadError, drills, upkeep};
 use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Error, Overview, PublicKey, Repository};
 use etcdr_schemas::report::{
@@ -8,10 +10,7 @@ use etcdr_schemas::report::{
     ProblemKind, Upkeep, UpkeepRun,
 };
 use etcdr_schemas::{ClusterName, SnapshotId};
-
-use crate::lookup::files::ClusterFiles;
-use crate::reports::{self, ReportReadError, drills, upkeep};
-use crate::setup::settings::Settings;
+use etcdr_setup::settings::Settings;
 
 /// The maximum number of audit reports that are read to find a valid one.
 const MAX_AUDIT_REPORTS: usize = 3;

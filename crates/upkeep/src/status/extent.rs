@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use etcdr_repository::{ClusterObjects, ListingScope, StoreWatch, VerificationStatus, layout};
 use etcdr_schemas::{ClusterName, SnapshotId};
+use etcdr_setup::settings::Settings;
 
 use crate::Error;
-use crate::setup::settings::Settings;
 
 /// The number of objects that one listing request returns.
 const OBJECTS_PER_REQUEST: u64 = 1000;

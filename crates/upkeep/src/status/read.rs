@@ -3,6 +3,13 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive::read_loss_and_last_change;
+use etcdr_backup::lookup::data_loss::Backups;
+use etcdr_backup::lookup::files::{
+    ClusterFiles, DataOrder, Fetcher, FileFetchBudget, FileRepository, FreshnessCheck,
+    MAX_COMPARISON_TOTAL_BYTES, MAX_RECENT_FILES, configured_target_age,
+};
+use etcdr_backup::reports::upkeep::read_last_prune;
 use etcdr_repository::catalog::RecentSnapshot;
 use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{
@@ -14,21 +21,14 @@ use etcdr_schemas::report::{ClusterStatus, FileState, ProblemKind, Upkeep};
 use etcdr_schemas::{
     ClusterName, Diagnose as _, NoProgress, Notice, NoticeKind, Progress, SnapshotId,
 };
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::fan_out::fan_out;
 use futures_util::TryStreamExt as _;
 use futures_util::future::{join, try_join_all};
 use tokio::sync::Semaphore;
 
 use super::check_results::{DrillAndAuditReader, DrillAndAuditResults};
 use crate::Error;
-use crate::archive::read_loss_and_last_change;
-use crate::lookup::data_loss::Backups;
-use crate::lookup::files::{
-    ClusterFiles, DataOrder, Fetcher, FileFetchBudget, FileRepository, FreshnessCheck,
-    MAX_COMPARISON_TOTAL_BYTES, MAX_RECENT_FILES, configured_target_age,
-};
-use crate::reports::upkeep::read_last_prune;
-use crate::setup::settings::Settings;
-use crate::support::fan_out::fan_out;
 
 // These limits apply to all repositories together.
 

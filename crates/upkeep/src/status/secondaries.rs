@@ -2,16 +2,16 @@
 //! failover.
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::lookup::replicas::newest_restorable;
 use etcdr_repository::Candidate;
 use etcdr_schemas::report::ClusterStatus;
 use etcdr_schemas::{HasNotices as _, NoticeKind};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::settings::secondaries::{query_secondaries, unreachable_notice};
+use etcdr_setup::support::fan_out::fan_out;
 use futures_util::TryStreamExt as _;
 
 use super::Survey;
-use crate::lookup::replicas::newest_restorable;
-use crate::setup::settings::Settings;
-use crate::setup::settings::secondaries::{query_secondaries, unreachable_notice};
-use crate::support::fan_out::fan_out;
 
 /// The maximum number of clusters that are looked up concurrently in one repository.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;

@@ -6,11 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU32, Ordering};
 
 use chrono::{DateTime, Duration, Utc};
-use etcdr_operations::audit::{
-    self, AuditRequest, Audited, Budget, Destination, Limits, Selection, Stop, kinds,
-};
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::{
     AuditReportName, Identities, Location, PublicKey, Repository, SigningKey, StoreOptions, layout,
     sign,
@@ -20,6 +15,11 @@ use etcdr_schemas::report::{
     AuditOrder, AuditOutcome, AuditReport, AuditSample, AuditState, AuditVerdict, Level,
 };
 use etcdr_schemas::{AuditId, ClusterName, NoProgress, Progress, Sha256Digest, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_upkeep::audit::{
+    self, AuditRequest, Audited, Budget, Destination, Limits, Selection, Stop, kinds,
+};
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::{ObjectStoreExt, PutPayload};
@@ -37,7 +37,7 @@ static NONCE: AtomicU32 = AtomicU32::new(1);
 
 pub(crate) fn request(selection: Selection) -> AuditRequest {
     AuditRequest {
-        recipients: etcdr_operations::setup::trust::TrustedRecipients::default(),
+        recipients: etcdr_setup::trust::TrustedRecipients::default(),
         memory: Memory::from_settings(&Settings::default()),
         cluster: ClusterName::default(),
         selection,
@@ -312,7 +312,7 @@ async fn stopped_audit_records_the_pending_snapshots() {
     let mut budget = Budget::default();
     let mut raised = Stop::new(receiver.clone());
     let early = audit::run(&repository, &request, &mut budget, &clock, &mut raised, &progress);
-    assert!(matches!(early.await, Err(etcdr_operations::Error::AuditInterrupted)));
+    assert!(matches!(early.await, Err(etcdr_upkeep::Error::AuditInterrupted)));
 
     // Stop the audit when verification starts. The second clock read is the budget check for the
     // first snapshot.

@@ -1,12 +1,12 @@
 //! Tests that the deletion log stays short where agents delete expired changes and nobody prunes.
 
 use chrono::TimeDelta;
-use etcdr_operations::prune::delete_expired_changes;
-use etcdr_operations::setup::settings::Settings;
 use etcdr_repository::{Repository, StoreOptions, sign};
 use etcdr_schemas::ledger::LedgerChanges;
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision};
+use etcdr_setup::settings::Settings;
+use etcdr_upkeep::prune::delete_expired_changes;
 
 use crate::support::{AgeKeys, test_repository_info, time_at_hour};
 

@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::Error;
-use etcdr_operations::reports::period::{self, Period};
-use etcdr_operations::setup::found_keys::find_public_keys;
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::Error;
+use etcdr_backup::reports::period::{self, Period};
 use etcdr_repository::{AuditReportName, Repository, SigningKey, layout, sign};
 use etcdr_schemas::report::PeriodResult::{
     Failed, NoDrill, NotTested, Passed, Pending, Unknown, Unverified, Warnings,
@@ -14,6 +12,8 @@ use etcdr_schemas::report::PeriodResult::{
 use etcdr_schemas::report::ReportSignature::{Invalid, NotChecked, Unsigned, Valid};
 use etcdr_schemas::report::{DrillPeriod, Level, Named as _, PeriodResult};
 use etcdr_schemas::{AuditId, ClusterName, DrillId};
+use etcdr_setup::found_keys::find_public_keys;
+use etcdr_setup::settings::Settings;
 use object_store::ObjectStoreExt as _;
 use object_store::memory::InMemory;
 use serde_json::{Value, json};

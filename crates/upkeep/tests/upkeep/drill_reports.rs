@@ -3,11 +3,11 @@
 use std::sync::{Arc, Mutex};
 
 use chrono::{DateTime, TimeDelta, TimeZone as _, Utc};
-use etcdr_operations::reports::drills::{self, StoredDrills};
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::reports::drills::{self, StoredDrills};
 use etcdr_repository::{Location, PublicKey, Repository, SigningKey, StoreOptions, layout, sign};
 use etcdr_schemas::report::{DrillReport, DrillVerdict, Named as _};
 use etcdr_schemas::{ClusterName, DrillId};
+use etcdr_setup::settings::Settings;
 use object_store::memory::InMemory;
 use object_store::{ObjectStoreExt, PutPayload};
 use serde_json::{Value, json};

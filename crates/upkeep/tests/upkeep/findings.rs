@@ -1,7 +1,8 @@
 //! Tests that the commands in each finding's advice text match its typed commands.
 
-use etcdr_operations::{archive, audit, verify};
+use etcdr_backup::{archive, verify};
 use etcdr_restore_engine::{findings, semantic};
+use etcdr_upkeep::audit;
 
 #[test]
 fn every_command_in_the_advice_of_a_finding_is_typed() {

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use etcdr_operations::platform::member_record::{MemberRecord, Order};
-use etcdr_operations::status::Survey;
+use etcdr_platform::member_record::{MemberRecord, Order};
 use etcdr_schemas::report::{NodeStatus, Report, RestoreReceipt, UndeleteReport};
+use etcdr_upkeep::status::Survey;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

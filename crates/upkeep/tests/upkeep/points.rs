@@ -14,13 +14,14 @@ mod retained;
 mod world;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::Error;
-use etcdr_operations::archive::{self, Finder, FoundPoint, Gaps, HistoryQuestion};
-use etcdr_operations::lookup::{Query, Stored};
+use etcdr_backup::Error;
+use etcdr_backup::archive::{self, Finder, FoundPoint, Gaps, HistoryQuestion};
+use etcdr_backup::lookup::{Query, Stored};
 use etcdr_repository::{Error as RepositoryError, Identities, PublicKey, SigningKey, sign};
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::report::{Level, PeriodKind};
 use etcdr_schemas::{NoProgress, Revision, SnapshotId};
+use etcdr_setup::Error as SetupError;
 use world::Step::{
     Archive, BeginTimeline, Delete, FlipBit, Import, Overwrite, RecordLocalState, Save,
 };
@@ -80,7 +81,9 @@ fn summarize(result: Result<Option<FoundPoint>, Error>) -> String {
         }
         Err(Error::OtherCluster { cluster_id, .. }) => format!("of cluster {cluster_id}"),
         Err(Error::SetBack { at, .. }) => format!("set back after {}", to_seconds(at)),
-        Err(Error::Repository(RepositoryError::TwoClusters { .. })) => "two clusters".to_owned(),
+        Err(Error::Setup(SetupError::Repository(RepositoryError::TwoClusters { .. }))) => {
+            "two clusters".to_owned()
+        }
         Err(error) => error.to_string(),
     }
 }

@@ -10,11 +10,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use chrono::Utc;
-use etcdr_operations::Error;
-use etcdr_operations::keys::{RotateRequest, Rotated};
-use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::setup::trust::memory::Memory;
 use etcdr_repository::keys::{AgePair, generate};
 use etcdr_repository::{
     Identities, Location, Recipients, Repository, SealOptions, SigningKey, sign,
@@ -23,6 +18,11 @@ use etcdr_schemas::config::Retention;
 use etcdr_schemas::report::{PruneAction, PruneRule, RotateOutcome, RotatedSnapshot};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, NoProgress, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_upkeep::Error;
+use etcdr_upkeep::keys::{RotateRequest, Rotated};
+use etcdr_upkeep::prune::{self, Mode, Rules, WhenFull};
 use object_store::memory::InMemory;
 use object_store::{ObjectStore, ObjectStoreExt as _};
 

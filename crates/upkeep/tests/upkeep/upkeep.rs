@@ -6,12 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
-use etcdr_operations::reports::audits;
-use etcdr_operations::reports::upkeep::UpkeepReader;
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::{Error, exit_code};
+use etcdr_backup::reports::audits;
+use etcdr_backup::reports::upkeep::UpkeepReader;
 use etcdr_repository::layout::{self, KeyKind};
 use etcdr_repository::{AuditReportName, ListingScope, Repository};
 use etcdr_schemas::config::Retention;
@@ -20,6 +16,10 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{AuditId, ClusterName, DrillId, ExitCode, NoticeKind};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_upkeep::prune::{self, Mode, Rules, WhenFull};
+use etcdr_upkeep::{Error, exit_code};
 use futures_util::StreamExt as _;
 use futures_util::stream::BoxStream;
 use object_store::memory::InMemory;

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use etcdr_operations::verify;
+use etcdr_backup::verify;
 use etcdr_schemas::report::Level;
 use etcdr_schemas::{Progress, Sha256Digest};
 use object_store::memory::InMemory;

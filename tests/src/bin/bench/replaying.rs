@@ -14,8 +14,8 @@ use std::time::Instant;
 
 use anyhow::Context as _;
 use chrono::Utc;
+use etcdr_backup::archive::{Finder, PointName};
 use etcdr_node::{Client, ConnectOptions, EtcdBinary};
-use etcdr_operations::archive::{Finder, PointName};
 use etcdr_repository::{Identities, Repository, StoreOptions};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::ClusterName;

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use etcdr_operations::setup::state::StateFolder;
 use etcdr_schemas::SnapshotId;
+use etcdr_setup::state::StateFolder;
 use etcdr_tests::backup::{BackupFixture, etcdr_binary, files_under};
 use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use chrono::Utc;
 use etcdr_agent::run::{self, AgentOptions};
-use etcdr_operations::setup::settings::Settings;
+use etcdr_setup::settings::Settings;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, snapshots_by_tick, wait_until};

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use etcdr_operations::archive::is_archived;
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::archive::is_archived;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::{ClusterId, Revision};
+use etcdr_setup::settings::Settings;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::certs::Certs;
 use etcdr_tests::clock::{shifted_clock_env, wait_for_next_second};

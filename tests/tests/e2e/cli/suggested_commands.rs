@@ -483,11 +483,10 @@ fn suggested_command_includes_the_repository_flag() {
 fn product_sources() -> Vec<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut texts = Vec::new();
-    for crate_dir in
-        ["agent", "cli", "node", "operations", "repository", "restore-engine", "schemas"]
-    {
-        let sources = root.join(crate_dir).join("src");
-        for file in files_under(&sources).iter().filter(|file| file.ends_with(".rs")) {
+    for crate_dir in ["agent", "cli", "crates", "restore-engine", "schemas"] {
+        let sources = root.join(crate_dir);
+        let is_source = |file: &&String| file.contains("src/") && file.ends_with(".rs");
+        for file in files_under(&sources).iter().filter(is_source) {
             let text = std::fs::read_to_string(sources.join(file)).unwrap();
             texts.push(text.split("#[cfg(test)]").next().unwrap_or_default().to_owned());
         }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use etcdr_operations::setup::state::StateFolder;
 use etcdr_schemas::Revision;
+use etcdr_setup::state::StateFolder;
 use etcdr_tests::backup::{BackupFixture, files_under};
 use etcdr_tests::etcd::free_port;
 use etcdr_tests::fleet::wait_until;

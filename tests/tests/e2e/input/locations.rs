@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::setup::state::StateFolder;
 use etcdr_schemas::ClusterName;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::state::StateFolder;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::process::{CommandOutput, run_to_exit};

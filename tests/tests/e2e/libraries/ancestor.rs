@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use etcdr_operations::Error;
-use etcdr_operations::save::ancestor::{AncestorCheck, Initiator};
-use etcdr_operations::save::{self, AlwaysCommit, SaveRequest};
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::Error;
+use etcdr_backup::save::ancestor::{AncestorCheck, Initiator};
+use etcdr_backup::save::{self, AlwaysCommit, SaveRequest};
 use etcdr_repository::{Recipients, Repository, StoreOptions};
 use etcdr_schemas::{NoProgress, Progress};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::settings::Settings;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::quirks::RejectionRule;
 use etcdr_tests::s3::S3Server;
@@ -42,7 +43,10 @@ fn denied_requests_neither_skip_the_check_nor_end_a_wait() {
     for requests in DENIED_REQUESTS {
         deny(&s3, requests);
         let result = save(Initiator::Automatic);
-        assert!(matches!(result, Err(Error::Repository(_))), "{requests}: {result:?}");
+        assert!(
+            matches!(result, Err(Error::Setup(SetupError::Repository(_)))),
+            "{requests}: {result:?}"
+        );
         assert_eq!(s3.object_keys(), stored, "{requests}");
     }
 

@@ -112,7 +112,7 @@ mod node {
 }
 
 mod operations {
-    use etcdr_operations::restore;
+    use etcdr_recovery::restore;
     use etcdr_repository::Identities;
     use etcdr_restore_engine::membership::InitialCluster;
     use etcdr_restore_engine::plan::{Bump, RestoreOptions, Selection, Target};
@@ -152,8 +152,8 @@ mod operations {
 }
 
 mod agent {
-    use etcdr_operations::support::schedule::Schedule;
     use etcdr_schemas::ClusterName;
+    use etcdr_setup::support::schedule::Schedule;
 
     #[test]
     fn compiles_and_runs() -> Result<(), Box<dyn std::error::Error>> {

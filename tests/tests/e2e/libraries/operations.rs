@@ -10,17 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use chrono::{DateTime, Duration, Utc};
+use etcdr_backup::export::{self, Destination};
+use etcdr_backup::save::import::{self, ImportRequest, TakenAt};
+use etcdr_backup::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
+use etcdr_backup::verify;
 use etcdr_node::ConnectOptions;
-use etcdr_operations::audit::{self, AuditRequest, Budget, Limits, Stop};
-use etcdr_operations::export::{self, Destination};
-use etcdr_operations::platform::collection::FileSelection;
-use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
-use etcdr_operations::save::import::{self, ImportRequest, TakenAt};
-use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::setup::trust::memory::Memory;
-use etcdr_operations::support::stop::StopFlag;
-use etcdr_operations::{doctor, inspect, restore, verify};
+use etcdr_platform::collection::FileSelection;
+use etcdr_recovery::{inspect, restore};
 use etcdr_repository::{
     Identities, Location, Recipients, Repository, SealOptions, SnapshotName, StoreOptions, keys,
     unpack,
@@ -34,9 +30,15 @@ use etcdr_schemas::report::{AuditVerdict, Checked, Level};
 use etcdr_schemas::repository::RepositoryInfo;
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterName, Diagnose as _, ExitCode, NoProgress, Progress};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::stop::StopFlag;
+use etcdr_setup::trust::memory::Memory;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::versions::newest;
 use etcdr_tests::wording::wording;
+use etcdr_upkeep::audit::{self, AuditRequest, Budget, Limits, Stop};
+use etcdr_upkeep::doctor;
+use etcdr_upkeep::prune::{self, Mode, Rules, WhenFull};
 use tokio::sync::watch;
 
 fn snapshot_file() -> PathBuf {
@@ -105,7 +107,7 @@ impl RepositoryFixture {
         &self,
         destination: Destination,
         stop: &StopFlag,
-    ) -> Result<(), etcdr_operations::Error> {
+    ) -> Result<(), etcdr_upkeep::Error> {
         let Self { repository, identities, cluster, latest } = self;
         let id = repository.resolve(cluster, latest, now()).await.unwrap();
         let progress = no_progress();
@@ -279,7 +281,7 @@ async fn prune_requires_a_rule_and_keeps_the_newest_snapshot() {
         prune::run(repository, cluster, rules, &memory, now(), Mode::DryRun, WhenFull::Fail).await
     };
 
-    assert!(matches!(dry_run_prune(None).await, Err(etcdr_operations::Error::NoRule)));
+    assert!(matches!(dry_run_prune(None).await, Err(etcdr_upkeep::Error::NoRule)));
     let report = dry_run_prune(Some(1)).await.unwrap();
     assert_eq!((report.totals.kept, report.totals.deleted), (1, 0));
 }
@@ -312,7 +314,7 @@ async fn snapshot_of_a_live_member_passes_an_audit() {
     assert_eq!(manifest.revision.0, live.revision());
 
     let request = AuditRequest {
-        recipients: etcdr_operations::setup::trust::TrustedRecipients::default(),
+        recipients: etcdr_setup::trust::TrustedRecipients::default(),
         memory: Memory::from_settings(&Settings::default()),
         cluster: cluster.clone(),
         selection: audit::Selection { level: Some(Level::Semantic), ..audit::Selection::default() },

@@ -4,9 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use etcdr_backup::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
 use etcdr_node::ConnectOptions;
-use etcdr_operations::platform::collection::FileSelection;
-use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, SaveRequest};
+use etcdr_platform::collection::FileSelection;
 use etcdr_repository::{Location, Repository, SealOptions, StoreOptions};
 use etcdr_schemas::config::AgreementConfig;
 use etcdr_schemas::{NoProgress, Progress};

@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcdr_operations::salvage::{ReplayOptions, assess};
+use etcdr_recovery::salvage::{ReplayOptions, assess};
 use etcdr_restore_engine::bolt::Meta;
 use etcdr_restore_engine::wal::{FrameLength, LENGTH_FIELD_BYTES};
 use etcdr_schemas::report::SalvageBase;

@@ -12,10 +12,9 @@ use std::time::{Duration, Instant};
 use chrono::Utc;
 use etcdr_agent::event::Event;
 use etcdr_agent::maintenance;
+use etcdr_backup::save::{self, AgreementPolicy, AlwaysCommit, Pace, SaveOutcome, SaveRequest};
 use etcdr_node::ConnectOptions;
-use etcdr_operations::maintenance::{Members, RoundConditions};
-use etcdr_operations::platform::collection::FileSelection;
-use etcdr_operations::save::{self, AgreementPolicy, AlwaysCommit, Pace, SaveOutcome, SaveRequest};
+use etcdr_platform::collection::FileSelection;
 use etcdr_repository::{Repository, SealOptions, Spool, StoreOptions};
 use etcdr_schemas::config::{AgreementConfig, BackOff, DefragmentConfig, SaveConfig};
 use etcdr_schemas::units::{Size, Span};
@@ -27,6 +26,7 @@ use etcdr_tests::s3::S3Server;
 use etcdr_tests::versions;
 use etcdr_tests::wording::wording;
 use etcdr_tests::workload::write_bulk;
+use etcdr_upkeep::maintenance::{Members, RoundConditions};
 use tokio::runtime::Runtime;
 
 /// Starts a member that stores `mebibytes` MiB of incompressible data.
@@ -45,7 +45,7 @@ async fn save(
     cluster: &Cluster,
     pace: &Arc<Pace>,
     spool: Option<Spool>,
-) -> Result<SaveOutcome, etcdr_operations::Error> {
+) -> Result<SaveOutcome, etcdr_backup::Error> {
     static NEXT_NONCE: AtomicU32 = AtomicU32::new(0);
     let location = backup.repository.parse().unwrap();
     let repository = Repository::open(&location, &store_options).await.unwrap();

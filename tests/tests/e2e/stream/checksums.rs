@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use chrono::{TimeDelta, Utc};
-use etcdr_operations::archive::writing::accounts::Accounts;
-use etcdr_operations::archive::writing::archiver::{ArchiveProgress, Archiver};
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::archive::writing::accounts::Accounts;
+use etcdr_backup::archive::writing::archiver::{ArchiveProgress, Archiver};
+use etcdr_setup::settings::Settings;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, wait_until};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use chrono::DateTime;
-use etcdr_operations::archive::{Finder, MassDeletion, last_mass_deletion};
+use etcdr_backup::archive::{Finder, MassDeletion, last_mass_deletion};
 use etcdr_repository::{Identities, Location, Repository, StoreOptions};
 use etcdr_schemas::ClusterName;
 use etcdr_tests::backup::BackupFixture;

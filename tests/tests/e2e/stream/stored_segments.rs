@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use etcdr_operations::archive::reading::check::KINDS;
+use etcdr_backup::archive::reading::check::KINDS;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::fleet::{Agent, wait_until};

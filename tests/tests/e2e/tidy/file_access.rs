@@ -2,7 +2,7 @@
 
 use super::tokens::tokenize;
 use super::{
-    apply_rule, assert_no_findings, code_lines, library_sources, read_files, without_tests,
+    apply_rule, assert_no_findings, code_lines, product_sources, read_files, without_tests,
 };
 
 /// The names through which the standard library reaches files, the network, threads and the clock.
@@ -54,7 +54,7 @@ fn sync_findings(path: &str, text: &str) -> Vec<String> {
 }
 
 #[test]
-fn schemas_and_sha256_do_no_io() {
+fn schemas_do_no_io() {
     let sources = read_files("schemas/src", ".rs");
     assert!(sources.len() > 10, "the sources were not found");
     assert_no_findings(apply_rule(sources, io_findings));
@@ -82,9 +82,9 @@ fn archive_graph_does_no_io() {
 }
 
 #[test]
-fn only_the_platform_module_names_a_platform() {
-    let mut sources = [read_files("operations/src", ".rs"), read_files("cli/src", ".rs")].concat();
-    let exempt = ["src/platform", "tests"];
+fn only_the_platform_crate_names_a_platform() {
+    let mut sources = product_sources();
+    let exempt = ["crates/platform/", "tests", "schemas/", "restore-engine/", "crates/repository/"];
     sources.retain(|(path, _)| !exempt.iter().any(|part| path.contains(part)));
     let findings = |path: &str, text: &str| -> Vec<String> {
         let names = ["platform::kubeadm", "Host::read", "find_on_host", "\"k3s\"", "\"rke2\""];
@@ -113,9 +113,9 @@ fn recover_names_no_platform() {
 
 #[test]
 fn only_durable_syncs_files() {
-    let sources = [library_sources(), read_files("cli/src", ".rs")].concat();
+    let sources = product_sources();
     assert_no_findings(apply_rule(sources, sync_findings));
-    assert_eq!(sync_findings("operations/src/x.rs", "File::open(dir)?.sync_all()").len(), 1);
+    assert_eq!(sync_findings("crates/host/src/x.rs", "File::open(dir)?.sync_all()").len(), 1);
 }
 
 /// `remove_dir_all` fails if a running process adds a file meanwhile.

@@ -39,8 +39,7 @@ fn function_length_findings(path: &str, text: &str) -> Vec<String> {
 
         // `diagnosis` has one match arm per error. If it were split, the compiler could not check
         // that the match is exhaustive.
-        let is_exempt =
-            path == "operations/src/error/diagnosis.rs" && trimmed.starts_with("fn diagnosis(");
+        let is_exempt = path.ends_with("/src/error.rs") && trimmed.starts_with("fn diagnosis(");
         if length > MAX_FUNCTION_LINES && !is_exempt {
             findings.push(format!("{path}:{number}: a function with {length} lines of code"));
         }

@@ -6,13 +6,13 @@
 use std::fmt::Write as _;
 use std::io::Write as _;
 
-use etcdr_operations::lookup::keyspace::KeyMatches;
-use etcdr_operations::support::at_rest::EncryptionConfig;
+use etcdr_backup::lookup::keyspace::KeyMatches;
 use etcdr_restore_engine::kubernetes::{
     DecodedObject, Encoding, LOCAL_PROVIDERS, ManifestMetadata, encoding, to_manifest,
 };
 use etcdr_schemas::escape::{is_hidden, key_text, shortened};
 use etcdr_schemas::{ExitCode, NoticeKind, Subcommand, message};
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use serde_json::{Value, json};
 
 use crate::exit::CliError;

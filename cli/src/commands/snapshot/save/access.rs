@@ -1,8 +1,8 @@
 //! etcdctl's flags for DNS discovery, TLS and token authentication that only `snapshot save` has.
 
 use etcdr_node::SrvDiscovery;
-use etcdr_operations::OperationKind;
 use etcdr_schemas::secrets::Secret;
+use etcdr_setup::OperationKind;
 
 use crate::commands::etcdctl_compat::parse_go_bool;
 use crate::context;

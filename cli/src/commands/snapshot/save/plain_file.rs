@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
 use clap::parser::ValueSource;
-use etcdr_operations::OperationKind;
-use etcdr_operations::export::{self, Destination, LiveRequest};
-use etcdr_operations::save::Pace;
+use etcdr_backup::export::{self, Destination, LiveRequest};
+use etcdr_backup::save::Pace;
 use etcdr_schemas::report::SavedFileReport;
 use etcdr_schemas::{ExitCode, HasNotices as _};
+use etcdr_setup::OperationKind;
 use tokio::task::JoinSet;
 
 use crate::exit::CliError;

@@ -5,13 +5,13 @@
 
 use etcdr_repository::lineages::evidence::{Placement, Reason};
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 use super::CacheQueryResult;
 use super::chains::segments_between;
 use super::records::{can_read, decryptable_copy};
 use super::timeline_end::find_timeline_end;
 use super::timelines::Timeline;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of manifests that are read for one recovery point. Imported snapshots are
 /// skipped, because they may not belong to the timeline.

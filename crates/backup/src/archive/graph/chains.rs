@@ -7,9 +7,9 @@ use std::sync::Arc;
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{SegmentHeader, SegmentKind, TimelineId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects, merge_listings};
 
 use super::coverage::{Edge, candidate_segments, select_chain};
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects, merge_listings};
 
 /// The maximum number of segments before a snapshot that are searched for one that spans it.
 const MAX_SPANNED_SEGMENTS: usize = 16;

@@ -35,7 +35,7 @@ pub(crate) type RevisionSpan = (Revision, Revision);
 ///
 /// # Errors
 /// Returns the last reachable revision if a gap follows it.
-pub(crate) fn find_path(
+pub fn find_path(
     ranges: &[RevisionSpan],
     base: Revision,
     to: Revision,
@@ -179,9 +179,7 @@ impl Positions {
 
 /// Merges overlapping and adjacent ranges. `ranges` must be sorted by first revision.
 #[must_use]
-pub(crate) fn contiguous_ranges(
-    ranges: impl IntoIterator<Item = RevisionSpan>,
-) -> Vec<RevisionSpan> {
+pub fn contiguous_ranges(ranges: impl IntoIterator<Item = RevisionSpan>) -> Vec<RevisionSpan> {
     let mut merged = Vec::<RevisionSpan>::new();
     for (first, last) in ranges {
         match merged.last_mut() {

@@ -13,11 +13,11 @@ use etcdr_schemas::SnapshotId;
 use etcdr_schemas::lineage::{BreakKind, Evidence, State, relate};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::{TimelineAnswer, TimelineId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 use super::timeline_end::find_timeline_end;
 use super::timeline_records::read_or_rebuild_record;
 use super::timelines::Timeline;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// The number of most recent breaks between timelines whose snapshots are read to find a loss.
 const MAX_SEARCHED_BREAKS: usize = 16;

@@ -3,11 +3,11 @@
 use etcdr_repository::lineages::evidence::{Findings, Placement, Reason};
 use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 use super::CacheQueryResult;
 use super::records::compare_with_snapshot;
 use super::timelines::Timeline;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 impl Timeline {
     /// Decides whether a snapshot has this history up to revision `up_to`, from its own manifest.

@@ -7,12 +7,12 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{
     SegmentHeader, SegmentKind, TimelineAnswer, TimelineId, TimelineRecord,
 };
+use etcdr_setup::backup_cache::{ALL_REVISIONS, ClusterBackupCache, UncachedObjects};
 
 use super::CacheQueryResult;
 use super::recovery_point::{FoundPoint, PointName};
 use super::timeline_records::read_or_rebuild_record;
 use crate::Error;
-use crate::backup_cache::{ALL_REVISIONS, ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of manifests that are searched for the proof that a fork is in a snapshot.
 /// Later manifests repeat the proof, so only the newest ones are read.

@@ -3,11 +3,11 @@
 use etcdr_repository::lineages::evidence::break_since;
 use etcdr_repository::{Loss, SnapshotName};
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 use super::recovery_point::{FoundPoint, LastChange, OtherSide, PointName};
 use super::timelines::Timeline;
 use super::{CacheQueryResult, ends};
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// Adds to `point` the loss that precedes it, if there is one.
 pub(super) fn add_preceding_loss(

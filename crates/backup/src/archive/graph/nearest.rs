@@ -3,6 +3,7 @@
 //! A search takes them from the timelines, whose records outlive their snapshots and changes.
 
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 use super::base_snapshots::Candidates;
 use super::recovery_point::{FoundPoint, PointName, SearchScope};
@@ -10,7 +11,6 @@ use super::search::find_recovery_point;
 use super::timelines::Timeline;
 use super::{CacheQueryError, CacheQueryResult, separate_cache_misses};
 use crate::Error;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// Returns `result`. If it is [`Error::NotCovered`], an expired earlier point is left out, and an
 /// expired later one gives way to the next snapshot.

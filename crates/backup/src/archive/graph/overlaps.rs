@@ -7,12 +7,12 @@ use etcdr_repository::lineages::evidence::{Findings, Placement, leaves_timeline}
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::stream::TimelineAnswer::Lacks;
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 use super::CacheQueryResult;
 use super::records::{compare_timelines, compare_with_snapshot};
 use super::timeline_end::find_timeline_end;
 use super::timelines::Timeline;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of other timelines that are compared with a point.
 const MAX_OVERLAPPING_TIMELINES: usize = 4;

@@ -9,13 +9,13 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::evidence::Placement;
 use etcdr_schemas::stream::SegmentHeader;
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 use super::base_snapshots::{Candidates, first_base};
 use super::chains::segments_between;
 use super::coverage::{Edge, contiguous_ranges, select_chain};
 use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of segments that are tried to find the start of a timeline's changes.
 const MAX_SEGMENT_READS: usize = 16;

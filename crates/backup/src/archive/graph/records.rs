@@ -10,14 +10,14 @@ use etcdr_repository::{Error as RepositoryError, ListedSegment, LoadedManifest};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::{Diagnose as _, ExitCode, Revision, SnapshotId};
+use etcdr_setup::backup_cache::{
+    ClusterBackupCache, RawMvccRecord, UncachedObjects, digest_each_revision, is_corruption,
+    is_unavailable,
+};
 
 use super::CacheQueryResult;
 use super::rivals::replace_outranked;
 use super::timelines::Timeline;
-use crate::backup_cache::{
-    ClusterBackupCache, RawMvccRecord, UncachedObjects, digest_each_revision, is_corruption,
-    is_unavailable,
-};
 
 /// The number of newest records that are compared.
 const MAX_COMPARED_RECORDS: usize = 32;

@@ -9,9 +9,9 @@ use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::{AccountsState, Position, SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Revision, SnapshotId};
+use etcdr_setup::backup_cache::NextChange;
 
 use super::timeline_records::describe_unverified_record;
-use crate::backup_cache::NextChange;
 use crate::save::import::TakenAt;
 
 /// A recovery point as specified by the user.
@@ -51,7 +51,7 @@ impl fmt::Display for PointName {
 
 /// The timelines in which a recovery point is searched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SearchScope {
+pub enum SearchScope {
     /// The timelines of one etcd cluster, or of all of them.
     Cluster(Option<ClusterId>),
     /// The timeline that a pinned name specifies.
@@ -96,7 +96,7 @@ pub struct FoundPoint {
     /// recovery point.
     pub set_back: Option<LastChange>,
     /// The segments to replay on the base snapshot, in order.
-    pub(crate) segments: Vec<(ListedSegment, SegmentHeader)>,
+    pub segments: Vec<(ListedSegment, SegmentHeader)>,
     /// The manifest of `base`, if the search has kept it for a replay.
     pub(crate) base_manifest: Option<Arc<Manifest>>,
     /// The position in `timeline` that the base snapshot is known to contain.
@@ -186,7 +186,7 @@ impl FoundPoint {
     /// Returns the requested name for a report, with `now` replaced by the revision. A rollback can
     /// change its meaning, so a command needs [`Self::pinned_name`].
     #[must_use]
-    pub(crate) fn lasting_name(&self) -> PointName {
+    pub fn lasting_name(&self) -> PointName {
         match self.name {
             PointName::Now => PointName::Revision(self.revision),
             name => name,
@@ -201,7 +201,7 @@ impl FoundPoint {
 
     /// Returns the total size in bytes of the records in the segments to replay.
     #[must_use]
-    pub(crate) fn changed_bytes(&self) -> u64 {
+    pub fn changed_bytes(&self) -> u64 {
         self.segments.iter().map(|(_, header)| header.sum.bytes).fold(0, u64::saturating_add)
     }
 

@@ -19,6 +19,7 @@ use etcdr_schemas::stream::TimelineAnswer::{Contains, Lacks};
 use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ALL_REVISIONS, ClusterBackupCache, SegmentQuery, UncachedObjects};
 
 use self::rules::{Bases, EndBase, LAST_REVISION, Link};
 use super::base_snapshots::Candidates;
@@ -28,7 +29,6 @@ use super::forks::Fork;
 use super::timeline_end::find_timeline_end;
 use super::timeline_records::unreadable_timelines;
 use super::timelines::Timeline;
-use crate::backup_cache::{ALL_REVISIONS, ClusterBackupCache, SegmentQuery, UncachedObjects};
 
 /// The number of short segments that are held in memory.
 pub(in crate::archive) const SHORT_SEGMENTS_PER_PASS: usize = 100_000;

@@ -7,6 +7,10 @@ use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::stream::{AccountsState, SegmentHeader, SegmentKind, TimelineId};
 use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{
+    ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, NextChange, UncachedObjects,
+    is_corruption, is_unavailable,
+};
 
 use super::CacheQueryResult;
 use super::base_snapshots::{Candidates, find_base_snapshot};
@@ -15,10 +19,6 @@ use super::rivals::{is_contradicted, segments_containing_revision};
 use super::timeline_end::{TimelineEnd, find_timeline_end};
 use super::timelines::Timeline;
 use crate::Error;
-use crate::backup_cache::{
-    ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, NextChange, UncachedObjects,
-    is_corruption, is_unavailable,
-};
 
 /// The maximum number of snapshots that are checked to confirm that nothing had changed.
 const MAX_MANIFEST_READS: usize = 16;

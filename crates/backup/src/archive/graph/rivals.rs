@@ -6,9 +6,9 @@ use etcdr_repository::ListedSegment;
 use etcdr_repository::precedence::{is_merged, outranks};
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{SegmentHeader, SegmentKind, TimelineId};
+use etcdr_setup::backup_cache::{CachedRead, ClusterBackupCache, UncachedObjects, is_unavailable};
 
 use super::chains::competing_segments;
-use crate::backup_cache::{CachedRead, ClusterBackupCache, UncachedObjects, is_unavailable};
 
 /// The maximum number of earlier segments that are searched for one that spans those after it.
 const MAX_SPANNED_SEGMENTS: usize = 256;

@@ -34,6 +34,8 @@ use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::stream::{SegmentHeader, TimelineAnswer, TimelineId};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned};
+use etcdr_setup::trust::memory::changes::{SeenChangeArchive, compare_with_local_state};
 
 use super::base_snapshots::{find_base_snapshot, find_later_snapshot};
 use super::chains::segments_between;
@@ -53,8 +55,6 @@ use super::{
     CacheQueryError, CacheQueryResult, coverage, losses, separate_cache_misses, staleness,
 };
 use crate::Error;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects, is_corrupt_or_unsigned};
-use crate::setup::trust::memory::changes::{SeenChangeArchive, compare_with_local_state};
 
 /// The maximum number of segment headers that are read to find a revision in a timeline.
 const MAX_SEARCHED_SEGMENTS: usize = 16;
@@ -550,9 +550,9 @@ mod tests {
     use etcdr_repository::Listing;
     use etcdr_schemas::ClusterName;
     use etcdr_schemas::stream::{STREAM_FORMAT, TimelineAfter, TimelineRecord};
+    use etcdr_setup::backup_cache::{ObjectContent, ObjectRequest};
 
     use super::*;
-    use crate::backup_cache::{ObjectContent, ObjectRequest};
 
     fn snapshot(hour: i64) -> SnapshotId {
         SnapshotId::new(DateTime::UNIX_EPOCH + TimeDelta::hours(hour), Revision(hour * 10), 1)

@@ -14,10 +14,10 @@ use etcdr_repository::lineages::evidence::Findings;
 use etcdr_schemas::lineage::{State, relate};
 use etcdr_schemas::stream::{SegmentHeader, TimelineAnswer, TimelineId};
 use etcdr_schemas::{ClusterId, Notice, Revision, SnapshotId};
+use etcdr_setup::support::alternative::{Alternative, PinnedPoint};
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::recovery_point::{FoundPoint, PointName};
-use crate::support::alternative::{Alternative, PinnedPoint};
-use crate::support::skipped::SkippedData;
 
 mod advice;
 mod cached;
@@ -27,10 +27,11 @@ mod tests;
 
 /// The data that a name has resolved to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Position {
-    pub(crate) revision: Revision,
+pub struct Position {
+    /// The revision of the data.
+    pub revision: Revision,
     /// The time of the last change, or else of the snapshot.
-    pub(crate) at: DateTime<Utc>,
+    pub at: DateTime<Utc>,
     /// The snapshot that the data starts from.
     pub(crate) base: SnapshotId,
     /// The timeline that the data lies on, or `None` for a snapshot on its own.
@@ -79,7 +80,7 @@ impl Position {
     }
 
     /// Returns the name that always restores this revision.
-    pub(crate) fn pinned_name(&self) -> SnapshotName {
+    pub fn pinned_name(&self) -> SnapshotName {
         match self.timeline {
             Some(timeline) => SnapshotName::in_timeline(self.revision, timeline),
             None => self.base.into(),
@@ -119,7 +120,7 @@ enum SightedData {
 
 /// Everything that the resolution of one name has seen.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Seen {
+pub struct Seen {
     /// The time up to which the newest data is wanted, or `None` if the name leaves no choice.
     wanted_until: Option<DateTime<Utc>>,
     /// The etcd cluster that the name selects.
@@ -128,17 +129,18 @@ pub(crate) struct Seen {
     /// The evidence in the manifests of the chosen and the sighted snapshots.
     states: BTreeMap<SnapshotId, State>,
     /// The data that could not be read, and may be newer.
-    pub(crate) skipped: Vec<SkippedData>,
+    pub skipped: Vec<SkippedData>,
     /// The notices about data that is not known to be newer.
-    pub(crate) notes: Vec<Notice>,
+    pub notes: Vec<Notice>,
     /// The data across a loss, and the data whose order is disputed.
-    pub(crate) alternatives: Vec<Alternative>,
+    pub alternatives: Vec<Alternative>,
     /// The newest position that can be restored, if the search has failed.
-    pub(crate) readable: Option<Position>,
+    pub readable: Option<Position>,
 }
 
 impl Seen {
-    pub(crate) fn new(name: PointName, cluster_id: Option<ClusterId>) -> Self {
+    /// Starts an empty record for a search for `name`, within one etcd cluster if that is given.
+    pub fn new(name: PointName, cluster_id: Option<ClusterId>) -> Self {
         let wanted_until = match name {
             PointName::Now => Some(DateTime::<Utc>::MAX_UTC),
             PointName::At(time) => Some(time),
@@ -149,7 +151,7 @@ impl Seen {
 
     /// Returns the data that is newer than `chosen`, or may be. Without a result, the comparison is
     /// with the newest position that can be restored.
-    pub(crate) fn left_behind(&self, chosen: Option<Position>) -> Vec<SkippedData> {
+    pub fn left_behind(&self, chosen: Option<Position>) -> Vec<SkippedData> {
         let mut left = self.skipped.clone();
         let Some(chosen) = chosen.or(self.readable).filter(|it| self.may_exceed(it)) else {
             return left;

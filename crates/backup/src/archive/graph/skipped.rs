@@ -10,13 +10,13 @@ use etcdr_repository::newest::SKEW;
 use etcdr_repository::{Error as RepositoryError, ListedSegment};
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::ranges::newest_range;
 use super::recovery_point::{PointName, SearchScope};
 use super::seen::Position;
 use super::timelines::Timeline;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
-use crate::support::skipped::SkippedData;
 
 /// The maximum number of later snapshots whose manifests are read.
 const MAX_LATER_SNAPSHOTS: usize = 16;

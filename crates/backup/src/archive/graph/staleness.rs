@@ -5,15 +5,15 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Error as RepositoryError, SnapshotName};
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, Revision};
+use etcdr_setup::backup_cache::{ClusterBackupCache, is_corrupt_or_unsigned};
+use etcdr_setup::trust::memory::changes::{
+    MissingChanges, SeenChangeArchive, compare_with_local_state,
+};
 
 use super::CacheQueryResult;
 use super::recovery_point::{FoundPoint, LastChange, PointName, SearchScope};
 use super::timeline_end::find_timeline_end;
 use crate::Error;
-use crate::backup_cache::{ClusterBackupCache, is_corrupt_or_unsigned};
-use crate::setup::trust::memory::changes::{
-    MissingChanges, SeenChangeArchive, compare_with_local_state,
-};
 
 /// The cluster state that a restore would use in place of the requested recovery point.
 #[derive(Debug, Clone, Copy)]
@@ -39,36 +39,27 @@ impl FallbackClusterState {
         let Self { cluster_id, revision, time: at } = self;
         let is_exact = name == PointName::Revision(revision);
         !is_exact
-            && missing.may_precede_recovery_point(name)
+            && may_precede_recovery_point(missing, name)
             && !missing.is_before(cluster_id, revision, at)
     }
 }
 
-impl MissingChanges {
-    /// Returns the pinned name of `revision` if it precedes these changes in their timeline.
-    pub(crate) fn pin_earlier_revision(&self, revision: Revision) -> Option<SnapshotName> {
-        // The timeline may have disappeared together with its first changes.
-        let is_in_timeline = self.base.revision() < revision && revision < self.first;
-        is_in_timeline.then(|| SnapshotName::in_timeline(revision, self.timeline))
+/// Returns `true` if the recovery point `name` lies after the start of the timeline of the
+/// changes.
+fn may_precede_recovery_point(changes: &MissingChanges, name: PointName) -> bool {
+    match name {
+        PointName::Now => true,
+        PointName::Revision(revision) => revision > changes.base.revision(),
+        PointName::At(time) => time >= changes.base.time(),
     }
+}
 
-    /// Returns `true` if the recovery point `name` lies after the start of the timeline of these
-    /// changes.
-    fn may_precede_recovery_point(&self, name: PointName) -> bool {
-        match name {
-            PointName::Now => true,
-            PointName::Revision(revision) => revision > self.base.revision(),
-            PointName::At(time) => time >= self.base.time(),
-        }
-    }
-
-    /// Returns `true` if the recovery point `name` lies within these missing changes.
-    fn covers_recovery_point(&self, name: PointName) -> bool {
-        match name {
-            PointName::Now => true,
-            PointName::Revision(revision) => (self.first..=self.last).contains(&revision),
-            PointName::At(time) => (self.base.time()..=self.at).contains(&time),
-        }
+/// Returns `true` if the recovery point `name` lies within the missing changes.
+fn covers_recovery_point(changes: &MissingChanges, name: PointName) -> bool {
+    match name {
+        PointName::Now => true,
+        PointName::Revision(revision) => (changes.first..=changes.last).contains(&revision),
+        PointName::At(time) => (changes.base.time()..=changes.at).contains(&time),
     }
 }
 
@@ -110,9 +101,9 @@ pub(super) fn reject_if_changes_missing(
         Err(_) => None,
     };
     let is_needed = |changes: &MissingChanges| match (&result, fallback) {
-        (Err(_), _) => changes.covers_recovery_point(name),
+        (Err(_), _) => covers_recovery_point(changes, name),
         (Ok(_), Some(fallback)) => fallback.is_missing_changes(changes, name),
-        (Ok(_), None) => changes.may_precede_recovery_point(name),
+        (Ok(_), None) => may_precede_recovery_point(changes, name),
     };
     let Some(lost) = missing.into_iter().find(is_needed) else { return Ok(result?) };
 

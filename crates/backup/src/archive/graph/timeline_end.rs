@@ -6,10 +6,10 @@
 use chrono::{DateTime, Utc};
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{SegmentHeader, TimelineId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects, is_unavailable};
 
 use super::CacheQueryResult;
 use crate::Error;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects, is_unavailable};
 
 /// The last archived change of a timeline, or of a range within it.
 #[derive(Debug, Clone, Copy)]

@@ -12,9 +12,10 @@ use etcdr_schemas::stream::{
     STREAM_FORMAT, SegmentHeader, TimelineBeginning, TimelineId, TimelineRecord,
 };
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
 
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
-pub(crate) use crate::backup_cache::{is_corrupt_or_unsigned, is_corruption};
+pub(crate) use etcdr_setup::backup_cache::is_corrupt_or_unsigned;
+pub use etcdr_setup::backup_cache::is_corruption;
 
 /// The tolerated difference between the clocks of two hosts.
 const MAX_CLOCK_SKEW: TimeDelta = TimeDelta::minutes(10);
@@ -25,9 +26,9 @@ const MAX_MANIFEST_READS: usize = 16;
 
 /// A timeline record that was either read from the repository or reconstructed.
 #[derive(Debug, Clone)]
-pub(crate) struct ResolvedTimelineRecord {
+pub struct ResolvedTimelineRecord {
     /// The stored record, or its reconstruction if the stored record is unusable.
-    pub(crate) record: TimelineRecord,
+    pub record: TimelineRecord,
     /// The reason why the stored record is unusable, or `None` if it is valid.
     pub(crate) stored_record_problem: Option<String>,
     /// Whether the record was accepted without a required signature, and without a signed segment

@@ -10,10 +10,10 @@ use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_schemas::checksums::SecretId;
 use etcdr_schemas::stream::{SegmentHeader, TimelineId, TimelineRecord};
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 use super::CacheQueryResult;
 use super::timeline_records::read_or_rebuild_record;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// A timeline and its relation to the previous and later timelines.
 #[derive(Debug, Clone, Copy)]

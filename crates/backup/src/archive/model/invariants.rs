@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcdr_repository::{Lineages, Loss, SnapshotName};
 use etcdr_schemas::stream::{TimelineAnswer, TimelineCheck, TimelineId};
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{ALL_REVISIONS, UncachedObjects};
 
 use super::agent::Agent;
 use super::etcd::Data;
@@ -22,7 +23,6 @@ use crate::archive::graph::ranges::{RestorableRange, restorable_ranges};
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::reading::forks::describe_if_lost;
 use crate::archive::{PointName, Position, SearchScope, Seen};
-use crate::backup_cache::{ALL_REVISIONS, UncachedObjects};
 
 // The cases that the stored evidence cannot decide.
 

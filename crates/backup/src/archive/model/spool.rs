@@ -8,6 +8,7 @@ use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{
     Position, RowSum, SegmentHeader, SegmentKind, TimelineBeginning, TimelineId,
 };
+use etcdr_setup::backup_cache::UncachedObjects;
 
 use super::etcd::Data;
 use super::keys::read_header;
@@ -19,7 +20,6 @@ use crate::archive::graph::{search, separate_cache_misses};
 use crate::archive::reading::joins::add_record;
 use crate::archive::writing::fork_writer::new_record;
 use crate::archive::writing::placement::{Comparison, RevisionSums, SpoolDecision, Trail};
-use crate::backup_cache::UncachedObjects;
 
 #[derive(Default)]
 pub(super) struct Spool(VecDeque<Segment>);

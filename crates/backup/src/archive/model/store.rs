@@ -19,14 +19,14 @@ use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::SignatureState;
 use etcdr_schemas::stream::{SegmentHeader, SegmentKind, TimelineId, TimelineRecord};
 use etcdr_schemas::{ClusterName, Revision, Sha256Digest, SnapshotId};
+use etcdr_setup::backup_cache::{
+    ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, ObjectContent, ObjectRequest,
+    SegmentQuery, UncachedObjects, digest_each_revision,
+};
 
 use super::etcd::{Change, Data, Etcd};
 use crate::Error;
 use crate::archive::graph::{CacheQueryResult, separate_cache_misses};
-use crate::backup_cache::{
-    ALL_REVISIONS, ChangeReceiveTimes, ClusterBackupCache, ObjectContent, ObjectRequest,
-    SegmentQuery, UncachedObjects, digest_each_revision,
-};
 
 mod uploads;
 

@@ -9,10 +9,8 @@ use etcdr_schemas::config::Retention;
 use etcdr_schemas::units::Span;
 
 use super::store::{Segment, Snapshot, Store};
-use crate::archive::KnownSnapshots;
 use crate::archive::graph::retained::RetainedPlans;
-use crate::copy::Wanted;
-use crate::prune::decide_snapshot_retention;
+use crate::archive::{KnownSnapshots, Wanted, decide_snapshot_retention};
 
 /// The value of `stream.keep`.
 pub(super) const KEEP: TimeDelta = TimeDelta::days(7);

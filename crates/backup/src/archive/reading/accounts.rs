@@ -9,13 +9,13 @@ use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::{Error as EngineError, buckets};
 use etcdr_schemas::stream::AccountsState;
 use etcdr_schemas::{ReadAt, SnapshotId};
+use etcdr_setup::backup_cache::BackupCacheLoader;
 use tokio::task::spawn_blocking;
 
 use super::builder::WrittenPoint;
 use super::finder::{Finder, FoundPoint, PointName};
 use crate::Error;
 use crate::archive::graph::recovery_point::{AccountsEvidence, SearchScope};
-use crate::backup_cache::BackupCacheLoader;
 
 /// The state of a cluster that has never had a user or a role.
 const NO_ACCOUNTS: AccountsState = AccountsState { enabled: false, revision: 1 };

@@ -26,6 +26,7 @@ use etcdr_schemas::{
     Diagnose as _, ExitCode, Notice, NoticeKind, Progress, ReadAt as _, Revision, RunningSha256,
     Sha256Digest,
 };
+use etcdr_setup::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -35,7 +36,6 @@ use super::metadata::SegmentMetadata;
 use super::read_plan::{MAX_PREFETCHED_SEGMENTS, ReadPlan};
 use crate::Error;
 use crate::archive::graph::recovery_point::FoundPoint;
-use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
 
 /// The maximum number of segments that are searched for a compact revision before assuming that
 /// there was no compaction.
@@ -170,7 +170,7 @@ impl Finder<'_> {
     }
 
     /// Returns a blocking reader for the records between the base snapshot and a recovery point.
-    pub(crate) fn segment_record_source(&self, point: &FoundPoint) -> SegmentRecordSource {
+    pub fn segment_record_source(&self, point: &FoundPoint) -> SegmentRecordSource {
         SegmentRecordSource {
             reader: SegmentReader {
                 runtime_handle: Handle::current(),
@@ -187,7 +187,7 @@ impl Finder<'_> {
     }
 
     /// Returns the manifest of the base snapshot, and reads it only if the search has not kept it.
-    pub(crate) async fn base_manifest(&self, point: &FoundPoint) -> Result<Arc<Manifest>, Error> {
+    pub async fn base_manifest(&self, point: &FoundPoint) -> Result<Arc<Manifest>, Error> {
         match &point.base_manifest {
             Some(manifest) if manifest.id == point.base => Ok(Arc::clone(manifest)),
             _ => Ok(self.repository.manifest(self.cluster, &point.base).await?.manifest.into()),
@@ -304,10 +304,11 @@ pub struct WrittenPoint {
     pub size: u64,
     /// A fingerprint that is equal for exactly those databases that were rebuilt for the same
     /// recovery point in the same way.
-    pub(crate) fingerprint: Sha256Digest,
+    pub fingerprint: Sha256Digest,
     /// Whether the database contains the revision history or only the current revision.
-    pub(crate) history: History,
-    pub(crate) records: Option<Arc<WrittenRecords>>,
+    pub history: History,
+    /// What was noted about the records while they were written, if anything.
+    pub records: Option<Arc<WrittenRecords>>,
     /// The members' most recent HashKV up to the recovery point, which the rebuilt records match.
     /// `None` if no usable hash was recorded.
     pub proven: Option<StreamHash>,
@@ -328,7 +329,7 @@ impl WrittenPoint {
     }
 
     /// Opens the database. Unlike [`Self::path`], this also works if the file is encrypted.
-    pub(crate) fn reader(&self) -> Result<LocalFile, EngineError> {
+    pub fn reader(&self) -> Result<LocalFile, EngineError> {
         self.file.reader()
     }
 
@@ -409,7 +410,7 @@ type OpenSegmentResult = Result<OpenSegment, etcdr_repository::Error>;
 type SegmentWithHeader = (ListedSegment, SegmentHeader);
 
 /// A blocking source of the records in a sequence of segments.
-pub(crate) struct SegmentRecordSource {
+pub struct SegmentRecordSource {
     reader: SegmentReader,
     segments: Vec<SegmentWithHeader>,
     base_position: Option<Position>,

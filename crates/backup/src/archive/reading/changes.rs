@@ -13,6 +13,8 @@ use etcdr_restore_engine::segment::{Decoder, blocks_with_keys};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
+use etcdr_setup::backup_cache::ChangeReceiveTimes;
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use futures_util::StreamExt as _;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -22,8 +24,6 @@ use super::gaps::{Gaps, Stretch, find_stretches};
 use super::survey::{SurveyedSegment, SurveyedTimeline, survey_since};
 use crate::Error;
 use crate::archive::graph::timelines::shares_revision_history;
-use crate::backup_cache::ChangeReceiveTimes;
-use crate::support::at_rest::EncryptionConfig;
 
 /// The usual size of a record block. A segment is decompressed one block at a time.
 const BLOCK_BYTES: u64 = 4 << 20;
@@ -40,60 +40,66 @@ pub(crate) type KeyFilter = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
 /// The changes that [`scan_changes`] visits.
 #[derive(Clone)]
-pub(crate) struct ChangeQuery {
-    pub(crate) selects: KeyFilter,
+pub struct ChangeQuery {
+    /// Selects the keys whose changes are visited.
+    pub selects: KeyFilter,
     /// The start of the period. Changes that were received earlier are excluded.
-    pub(crate) since: DateTime<Utc>,
+    pub since: DateTime<Utc>,
     /// The end of the period, or `None` for no limit.
-    pub(crate) to: Option<DateTime<Utc>>,
+    pub to: Option<DateTime<Utc>>,
     /// Decrypts the values whose metadata is read.
-    pub(crate) encryption: EncryptionConfig,
+    pub encryption: EncryptionConfig,
     /// Whether [`ScannedChange::value`] is filled.
-    pub(crate) loads_values: bool,
+    pub loads_values: bool,
 }
 
 /// One archived write or deletion of a key.
 #[derive(Debug)]
-pub(crate) struct ScannedChange {
-    pub(crate) id: ArchivedChange,
+pub struct ScannedChange {
+    /// The timeline, the revision and the time of the change.
+    pub id: ArchivedChange,
     /// The index of the change's stretch in [`ScannedPeriod::stretches`].
-    pub(crate) stretch: usize,
+    pub stretch: usize,
     /// Whether the change was received late, so that its time is only an upper bound.
-    pub(crate) is_late: bool,
-    pub(crate) key: Vec<u8>,
-    pub(crate) is_deletion: bool,
+    pub is_late: bool,
+    /// The etcd key.
+    pub key: Vec<u8>,
+    /// Whether the key was deleted, and not written.
+    pub is_deletion: bool,
     /// The number of writes since the key was created, starting at 1.
-    pub(crate) version: i64,
+    pub version: i64,
     /// The ID of the attached lease, or 0 if there is none.
-    pub(crate) lease: i64,
-    pub(crate) value_size: u64,
+    pub lease: i64,
+    /// The size of the stored value in bytes.
+    pub value_size: u64,
     /// The stored value, if [`ChangeQuery::loads_values`] is set.
-    pub(crate) value: Vec<u8>,
+    pub value: Vec<u8>,
     /// The metadata of a written Kubernetes object. It is empty if the value is unreadable.
-    pub(crate) metadata: Option<Box<Metadata>>,
+    pub metadata: Option<Box<Metadata>>,
     /// The claim of a written PersistentVolume.
-    pub(crate) claim: Option<Box<Reference>>,
+    pub claim: Option<Box<Reference>>,
     /// The field manager whose `managedFields` entry changed in this write.
-    pub(crate) writer: Option<String>,
+    pub writer: Option<String>,
 }
 
 /// The part of the archive that a scan has covered.
 #[derive(Debug, Default)]
-pub(crate) struct ScannedPeriod {
+pub struct ScannedPeriod {
     /// The start of the period, or of the archive if that is later.
-    pub(crate) since: DateTime<Utc>,
+    pub since: DateTime<Utc>,
     /// The time up to which changes are archived.
-    pub(crate) until: Option<DateTime<Utc>>,
+    pub until: Option<DateTime<Utc>>,
     /// The corrupt data that was skipped, one sentence each.
-    pub(crate) damaged: Vec<String>,
+    pub damaged: Vec<String>,
     /// The latest time at which a change in that data can have been received.
-    pub(crate) damaged_until: Option<DateTime<Utc>>,
-    pub(crate) gaps: Gaps,
+    pub damaged_until: Option<DateTime<Utc>>,
+    /// The parts of the period whose changes are not archived.
+    pub gaps: Gaps,
     /// The uninterrupted ranges of the archive, oldest first. Those that began before the period
     /// may lack their start.
-    pub(crate) stretches: Vec<Stretch>,
+    pub stretches: Vec<Stretch>,
     /// The etcd cluster of the newest timeline.
-    pub(crate) newest: Option<ClusterId>,
+    pub newest: Option<ClusterId>,
 }
 
 /// Calls `visit` for each selected change, oldest first.
@@ -101,7 +107,7 @@ pub(crate) struct ScannedPeriod {
 /// # Errors
 /// Fails if the storage backend is unavailable or no decryption key matches a segment. Corrupt
 /// segments are listed in the result instead.
-pub(crate) async fn scan_changes(
+pub async fn scan_changes(
     finder: &Finder<'_>,
     query: ChangeQuery,
     visit: impl FnMut(ScannedChange),
@@ -115,7 +121,7 @@ pub(crate) async fn scan_changes(
 ///
 /// # Errors
 /// Returns the same errors as [`scan_changes`].
-pub(crate) async fn scan_timelines(
+pub async fn scan_timelines(
     repository: &Repository,
     identities: &Identities,
     timelines: &[SurveyedTimeline],
@@ -353,36 +359,11 @@ impl WriterTracker {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use etcdr_restore_engine::kubernetes::Object;
-    use serde_json::{Value, json};
+mod tests {
+    use serde_json::json;
 
     use super::*;
-
-    /// Returns a write of an object with `metadata`, or a deletion if that is null. A string is the
-    /// whole value.
-    pub(crate) fn change(revision: i64, millis: i64, key: &str, metadata: &Value) -> ScannedChange {
-        let json = json!({"metadata": metadata}).to_string();
-        let object = Object::plain(key.as_bytes(), metadata.as_str().unwrap_or(&json).as_bytes());
-        ScannedChange {
-            id: ArchivedChange {
-                timeline: TimelineId { cluster_id: ClusterId(1), number: 0 },
-                revision: Revision(revision),
-                at: DateTime::from_timestamp_millis(millis).unwrap(),
-            },
-            stretch: 0,
-            is_late: false,
-            key: key.into(),
-            is_deletion: metadata.is_null(),
-            version: 2,
-            lease: 0,
-            value_size: 1,
-            value: Vec::new(),
-            metadata: (!metadata.is_null()).then(|| Box::new(object.metadata().clone())),
-            claim: None,
-            writer: None,
-        }
-    }
+    use crate::archive::reading::scripted::change;
 
     #[test]
     fn a_writer_is_named_only_if_its_entry_changed() {

@@ -17,6 +17,8 @@ use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{
     Diagnose as _, ExitCode, MemberId, Progress, Revision, SnapshotId, Subcommand,
 };
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::trust::memory::changes::MissingChanges;
 
 use super::finder::Finder;
 use super::survey::{SurveyedSegment, SurveyedTimeline, timelines_of};
@@ -24,13 +26,12 @@ use crate::Error;
 use crate::archive::graph::base_snapshots::Candidates;
 use crate::archive::graph::recovery_point::PointName;
 use crate::archive::graph::timeline_records::describe_unverified_record;
-use crate::setup::trust::memory::changes::MissingChanges;
 
 mod bodies;
 mod headers;
 
-pub(crate) use bodies::{SegmentOutcome, take_batch, verify_batch};
-pub(crate) use headers::ArchiveHeaders;
+pub use bodies::{SegmentOutcome, take_batch, verify_batch};
+pub use headers::ArchiveHeaders;
 
 const NEW_SNAPSHOT_ADVICE: &str = "Take a snapshot now with `etcdr snapshot save`. Recovery \
     points between the affected revision and the next snapshot cannot be restored. Snapshots are \
@@ -43,7 +44,7 @@ const REPAIR_ADVICE: &str = "Take a snapshot now with `etcdr snapshot save`. Rec
     docs/how-to/recover-old-versions.md.";
 
 /// A segment is corrupt.
-pub(crate) const DAMAGED: FindingKind = FindingKind {
+pub const DAMAGED: FindingKind = FindingKind {
     code: "stream.damaged",
     severity: Severity::Damage,
     advice: REPAIR_ADVICE,
@@ -182,7 +183,7 @@ pub async fn check(
 /// Returns a finding for each range of deleted changes, unless `findings` already reports a gap in
 /// its timeline.
 #[must_use]
-pub(crate) fn missing_change_findings(
+pub fn missing_change_findings(
     missing_changes: &[MissingChanges],
     findings: &[Finding],
 ) -> Vec<Finding> {
@@ -300,7 +301,7 @@ fn damaged_header_finding(SurveyedSegment { listed, header }: &SurveyedSegment) 
 
 /// Returns the segments that have another position than an earlier segment has at the same
 /// revision. Replaying both would produce a state that never existed.
-pub(crate) fn find_splices(timeline: &SurveyedTimeline) -> Vec<&ListedSegment> {
+pub fn find_splices(timeline: &SurveyedTimeline) -> Vec<&ListedSegment> {
     let mut known = BTreeMap::new();
     let mut spliced = Vec::new();
     for SurveyedSegment { listed, header } in &timeline.segments {
@@ -388,7 +389,10 @@ async fn verify_timeline_hash_kv(
     match verification.await {
         Ok(_) => report.proven.push(revision),
         // The corruption was already reported, or the revision is unreachable.
-        Err(Error::NotCovered { .. } | Error::Repository(RepositoryError::Damaged { .. })) => {}
+        Err(
+            Error::NotCovered { .. }
+            | Error::Setup(SetupError::Repository(RepositoryError::Damaged { .. })),
+        ) => {}
         Err(error) if error.diagnosis().code == ExitCode::Damaged => {
             report.findings.push(DIFFERS.at(place, error.to_string()));
         }

@@ -9,15 +9,16 @@ use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::History;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Progress, Revision};
+use etcdr_setup::OperationError as _;
+use etcdr_setup::backup_cache::{ClusterBackupCache, is_unreadable_object};
+use etcdr_setup::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::builder::{WrittenPoint, name_corrupt_object};
 use super::finder::{Finder, Search};
 use crate::Error;
 use crate::archive::graph::recovery_point::{FoundPoint, PointName, SearchScope};
 use crate::archive::graph::seen::Seen;
-use crate::backup_cache::{ClusterBackupCache, is_unreadable_object};
-use crate::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
-use crate::support::skipped::SkippedData;
 
 /// The maximum number of corrupt objects that are skipped for one recovery point.
 const MAX_SKIPPED_CORRUPT_OBJECTS: usize = 8;
@@ -40,15 +41,15 @@ pub struct BuiltPoint {
 
 impl BuiltPoint {
     /// Creates the result, with a warning if the cluster was rolled back.
-    pub(crate) fn new(found: FoundPoint, written: WrittenPoint) -> Self {
+    pub fn new(found: FoundPoint, written: WrittenPoint) -> Self {
         let notices = found.notices().into_iter().chain(written.lease_notices()).collect();
         Self { found, written, notices }
     }
 }
 
 /// A recovery point whose replay has succeeded.
-pub(crate) struct Replayed<T> {
-    pub(crate) found: FoundPoint,
+pub struct Replayed<T> {
+    pub found: FoundPoint,
     pub(crate) output: T,
     /// The warnings about objects that were replaced with others.
     pub(crate) notices: Vec<Notice>,
@@ -108,7 +109,7 @@ impl Finder<'_> {
     }
 
     /// Like [`Finder::build_in_scope`], but writes nothing. The output is the matching HashKV.
-    pub(crate) async fn verify_in_scope(
+    pub async fn verify_in_scope(
         &self,
         name: PointName,
         scope: SearchScope,

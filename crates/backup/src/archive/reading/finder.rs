@@ -4,6 +4,10 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::{Identities, Listing, Repository, SnapshotName};
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
+use etcdr_setup::backup_cache::{BackupCacheLoader, ClusterBackupCache};
+use etcdr_setup::support::skipped::SkippedData;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_setup::trust::memory::changes::compare_with_local_state;
 
 use super::local_state::add_spools;
 use super::skipped::seen_by_search;
@@ -18,14 +22,10 @@ use crate::archive::graph::skipped::{Choice, newest_readable_point, skipped_snap
 use crate::archive::graph::timeline_records::unreadable_timelines;
 use crate::archive::graph::timelines::Timeline;
 use crate::archive::graph::{CacheQueryResult, search, separate_cache_misses, staleness};
-use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache};
-use crate::setup::trust::memory::Memory;
-use crate::setup::trust::memory::changes::compare_with_local_state;
-use crate::support::skipped::SkippedData;
 
 /// The outcome of a search that chooses data.
 #[must_use]
-pub(crate) struct Search<T> {
+pub struct Search<T> {
     /// The recovery point, or `None` if nothing usable is archived.
     pub(super) result: Result<Option<T>, Error>,
     pub(super) seen: Seen,
@@ -34,7 +34,7 @@ pub(crate) struct Search<T> {
 impl<T> Search<T> {
     /// Returns the result, and what it must be checked against. Other modules cannot obtain one
     /// without the other.
-    pub(crate) fn into_parts(self) -> (Result<Option<T>, Error>, Seen) {
+    pub fn into_parts(self) -> (Result<Option<T>, Error>, Seen) {
         (self.result, self.seen)
     }
 
@@ -66,7 +66,7 @@ impl<'a> Finder<'a> {
     }
 
     /// Returns the same finder for a database that is not restored for Kubernetes.
-    pub(crate) fn without_summary(&self) -> Self {
+    pub fn without_summary(&self) -> Self {
         Self { local_state: self.local_state.clone(), summarizes_records: false, ..*self }
     }
 
@@ -97,7 +97,7 @@ impl<'a> Finder<'a> {
         &self,
         decide: impl Fn(&ClusterBackupCache) -> CacheQueryResult<T>,
     ) -> Result<T, Error> {
-        let result = self.start_search().search(decide).await;
+        let result = decide_with_newest_timelines(&mut self.start_search(), decide).await;
         result.map_err(Error::unwrap_shared_object_error)
     }
 
@@ -130,11 +130,7 @@ impl<'a> Finder<'a> {
 
     /// Like [`Finder::find`], for a choice of data. It skips the objects that cannot be read, and
     /// returns those that may be newer.
-    pub(crate) async fn find_in_scope(
-        &self,
-        name: PointName,
-        scope: SearchScope,
-    ) -> Search<FoundPoint> {
+    pub async fn find_in_scope(&self, name: PointName, scope: SearchScope) -> Search<FoundPoint> {
         let Search { result, seen } =
             self.choose_with(&mut self.start_tolerant_search(), name, scope).await;
         Search { result: result.map_err(Error::unwrap_shared_object_error), seen }
@@ -166,7 +162,7 @@ impl<'a> Finder<'a> {
 
     /// Adds the snapshots in `listing` that are newer than the one that `name` resolves to, or that
     /// are unusable and may be.
-    pub(crate) async fn add_snapshots(
+    pub async fn add_snapshots(
         &self,
         seen: &mut Seen,
         listing: &Listing,
@@ -186,7 +182,7 @@ impl<'a> Finder<'a> {
     }
 
     /// Returns the pinned name of the newest point in time that needs no `skipped` segment.
-    pub(crate) async fn newest_point_without(
+    pub async fn newest_point_without(
         &self,
         cluster_id: Option<ClusterId>,
         skipped: &[SkippedData],
@@ -210,7 +206,7 @@ impl<'a> Finder<'a> {
             let result = search::find_recovery_point(cache, seen.as_ref(), name, scope);
             without_expired_points(cache, scope, result)
         };
-        let result = loader.search(find).await;
+        let result = decide_with_newest_timelines(loader, find).await;
         if let (Some(memory), Some(seen)) = (&self.local_state, &seen)
             && let Ok(comparison) = compare_with_local_state(&loader.cache, seen)
         {
@@ -237,7 +233,7 @@ impl<'a> Finder<'a> {
 
     /// Replaces a pinned name with the ID of its timeline's last snapshot at or before that
     /// revision. Returns the name unchanged if it has no timeline or there is no such snapshot.
-    pub(crate) async fn snapshot_name(&self, name: &SnapshotName) -> Result<SnapshotName, Error> {
+    pub async fn snapshot_name(&self, name: &SnapshotName) -> Result<SnapshotName, Error> {
         let Some((timeline_id, revision)) = name.timeline().zip(name.revision()) else {
             return Ok(name.clone());
         };
@@ -271,7 +267,7 @@ impl<'a> Finder<'a> {
     }
 
     /// Like [`Finder::last_change`], but also returns the IDs of all timelines, oldest first.
-    pub(crate) async fn last_change_and_timelines(
+    pub async fn last_change_and_timelines(
         &self,
     ) -> Result<(Option<LastChange>, Vec<TimelineId>), Error> {
         let find_last = |cache: &ClusterBackupCache| -> CacheQueryResult<_> {
@@ -309,11 +305,11 @@ impl<'a> Finder<'a> {
             }
             Ok(None)
         };
-        loader.search(find_last).await
+        decide_with_newest_timelines(loader, find_last).await
     }
 
     /// Returns the last change of the given timeline.
-    pub(crate) async fn last_change_in_timeline(
+    pub async fn last_change_in_timeline(
         &self,
         timeline: TimelineId,
     ) -> Result<Option<LastChange>, Error> {
@@ -321,24 +317,21 @@ impl<'a> Finder<'a> {
     }
 }
 
-impl BackupCacheLoader<'_> {
-    /// Like [`Self::load_until_decided`], but fails if a cluster's newest timeline is unavailable,
-    /// because the cluster would seem to end at an older state.
-    pub(in crate::archive) async fn search<T>(
-        &mut self,
-        decide: impl Fn(&ClusterBackupCache) -> CacheQueryResult<T>,
-    ) -> Result<T, Error> {
-        let decide_if_readable = |cache: &ClusterBackupCache| {
-            let decision = separate_cache_misses(decide(cache))?;
-            for (id, error) in unreadable_timelines(cache)? {
-                let is_newer =
-                    |other: &TimelineId| other.cluster_id == id.cluster_id && *other > id;
-                if !cache.timeline_ids()?.iter().any(is_newer) {
-                    return Ok(Err(error.into()));
-                }
+/// Like [`BackupCacheLoader::load_until_decided`], but fails if a cluster's newest timeline is
+/// unavailable, because the cluster would seem to end at an older state.
+pub(in crate::archive) async fn decide_with_newest_timelines<T>(
+    loader: &mut BackupCacheLoader<'_>,
+    decide: impl Fn(&ClusterBackupCache) -> CacheQueryResult<T>,
+) -> Result<T, Error> {
+    let decide_if_readable = |cache: &ClusterBackupCache| {
+        let decision = separate_cache_misses(decide(cache))?;
+        for (id, error) in unreadable_timelines(cache)? {
+            let is_newer = |other: &TimelineId| other.cluster_id == id.cluster_id && *other > id;
+            if !cache.timeline_ids()?.iter().any(is_newer) {
+                return Ok(Err(error.into()));
             }
-            Ok(decision)
-        };
-        self.load_until_decided(decide_if_readable).await?
-    }
+        }
+        Ok(decision)
+    };
+    loader.load_until_decided(decide_if_readable).await?
 }

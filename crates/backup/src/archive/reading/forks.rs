@@ -4,11 +4,11 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::LOSS_WARNING_PERIOD;
 use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
 use etcdr_schemas::{ClusterName, Revision};
+use etcdr_setup::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
 use crate::archive::graph::forks::Fork;
 use crate::archive::graph::recovery_point::PointName;
 use crate::archive::graph::{search, separate_cache_misses};
-use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of forks that are reported, newest first.
 const MAX_REPORTED_FORKS: usize = 16;

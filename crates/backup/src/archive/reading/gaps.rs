@@ -50,21 +50,24 @@ impl Gaps {
 
 /// A range of revisions whose changes are all archived, in one timeline or in several.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Stretch {
+pub struct Stretch {
     /// A number that grows with each restore, rollback or reset of the cluster.
-    pub(crate) lineage: usize,
+    pub lineage: usize,
     /// The timelines that have the changes. The last one has the last revision.
-    pub(crate) timelines: Vec<TimelineId>,
-    pub(crate) first: Revision,
-    pub(crate) last: Revision,
+    pub timelines: Vec<TimelineId>,
+    /// The first archived revision.
+    pub first: Revision,
+    /// The last archived revision.
+    pub last: Revision,
     /// The time at which the range starts.
-    pub(crate) from: DateTime<Utc>,
+    pub from: DateTime<Utc>,
     /// The time of the last revision.
-    pub(crate) to: DateTime<Utc>,
+    pub to: DateTime<Utc>,
 }
 
 impl Stretch {
-    pub(crate) fn contains(&self, change: ArchivedChange) -> bool {
+    /// Returns `true` if `change` has one of these revisions, in one of these timelines.
+    pub fn contains(&self, change: ArchivedChange) -> bool {
         (self.first..=self.last).contains(&change.revision)
             && self.timelines.contains(&change.timeline)
     }
@@ -72,7 +75,7 @@ impl Stretch {
 
 /// Returns the ranges in which every change is archived, oldest first. A base snapshot contains the
 /// state at its revision, but not the change.
-pub(crate) fn find_stretches(timelines: &[SurveyedTimeline]) -> Vec<Stretch> {
+pub fn find_stretches(timelines: &[SurveyedTimeline]) -> Vec<Stretch> {
     join_parts(timelines, |timeline, part| {
         part.first.max(Revision(timeline.record.base.revision().0.saturating_add(1)))
     })

@@ -12,6 +12,7 @@ use etcdr_repository::lineages::ArchivedChange;
 use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES, Role, Selector};
 use etcdr_schemas::Revision;
 use etcdr_schemas::escape::key_text;
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use grouping::{Incident, MASS_DELETION_THRESHOLD, find_incidents};
 use removals::{RemovalTracker, Removals};
 
@@ -19,11 +20,10 @@ use super::changes::{ChangeQuery, ScannedPeriod, scan_changes};
 use super::finder::Finder;
 use super::key_history::HistoryQuestion;
 use crate::Error;
-use crate::support::at_rest::EncryptionConfig;
 
-pub(crate) mod causes;
-pub(crate) mod grouping;
-pub(crate) mod removals;
+pub mod causes;
+pub mod grouping;
+pub mod removals;
 mod scope;
 
 /// The deletion of a namespace, or of at least ten objects, by one command.
@@ -52,7 +52,7 @@ pub struct Deletion {
 
 impl MassDeletion {
     /// Returns the deletion of only the `missing` keys, unless that is not a mass deletion.
-    pub(crate) fn reduced_to(&self, missing: Vec<String>) -> Option<Self> {
+    pub fn reduced_to(&self, missing: Vec<String>) -> Option<Self> {
         let namespace = self.namespace.as_ref().map(|name| format!("/namespaces/{name}"));
         let lacks_namespace =
             missing.iter().any(|key| namespace.as_ref().is_some_and(|it| key.ends_with(it)));
@@ -77,17 +77,18 @@ impl MassDeletion {
 
 /// The removals within a period of the archive.
 #[derive(Debug, Default)]
-pub(crate) struct RemovalHistory {
-    pub(crate) period: ScannedPeriod,
+pub struct RemovalHistory {
+    /// The part of the archive that was scanned.
+    pub period: ScannedPeriod,
     /// The removals of each of the period's stretches.
-    pub(crate) removals: Vec<Removals>,
+    pub removals: Vec<Removals>,
 }
 
 /// Reads the removals of the selected keys, and of the objects that may have caused them.
 ///
 /// # Errors
 /// See [`scan_changes`].
-pub(crate) async fn read_removals(
+pub async fn read_removals(
     finder: &Finder<'_>,
     question: HistoryQuestion,
     encryption: &EncryptionConfig,
@@ -217,4 +218,4 @@ impl RemovalHistory {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -8,11 +8,11 @@ use chrono::{DateTime, Utc};
 use etcdr_restore_engine::kubernetes::{LabelSelector, Role, Selector};
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::{KeyChange, KeyHistoryReport};
+use etcdr_setup::support::at_rest::EncryptionConfig;
 
 use super::changes::{ChangeQuery, ScannedChange, scan_changes};
 use super::finder::Finder;
 use crate::Error;
-use crate::support::at_rest::EncryptionConfig;
 
 /// The maximum number of changes in a report. The newest changes are kept.
 const MAX_REPORTED_CHANGES: usize = 10_000;

@@ -7,14 +7,14 @@ use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::{Listing, Loss, Repository};
 use etcdr_schemas::ClusterName;
 use etcdr_schemas::manifest::Manifest;
+use etcdr_setup::backup_cache::{BackupCacheLoader, ObjectContent};
+use etcdr_setup::trust::memory::Memory;
+use etcdr_setup::trust::memory::changes::MissingChanges;
 
 use crate::archive::graph::ends;
-use crate::backup_cache::{BackupCacheLoader, ObjectContent};
-use crate::setup::trust::memory::Memory;
-use crate::setup::trust::memory::changes::MissingChanges;
 
 /// Returns the start and the end of each timeline, oldest first.
-pub(crate) async fn read_timelines(
+pub async fn read_timelines(
     repository: &Repository,
     cluster: &ClusterName,
 ) -> Vec<ArchivedTimeline> {
@@ -43,7 +43,7 @@ pub(crate) async fn read_timelines_and_missing_changes(
 }
 
 /// Returns the losses that precede a snapshot, the most important first.
-pub(crate) async fn read_losses_before(
+pub async fn read_losses_before(
     repository: &Repository,
     listing: &Listing,
     manifest: &Manifest,

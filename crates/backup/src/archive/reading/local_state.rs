@@ -3,11 +3,11 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_schemas::ClusterName;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::memory::Memory;
 
 use super::spool::add_spool;
 use crate::archive::graph::seen::{Place, Position, Seen};
-use crate::setup::settings::Settings;
-use crate::setup::trust::memory::Memory;
 
 /// Adds the changes that wait in this host's spool, if they can be newer than `chosen`.
 pub(crate) fn add_spools(

@@ -3,16 +3,16 @@
 use chrono::{DateTime, Utc};
 use etcdr_repository::{ClusterOverview, LoadedManifest, Loss, Repository};
 use etcdr_schemas::manifest::Manifest;
+use etcdr_setup::backup_cache::{BackupCacheLoader, ObjectContent};
 
 use super::finder::{Finder, LastChange};
 use super::lineages::load_losses_before;
-use crate::backup_cache::{BackupCacheLoader, ObjectContent};
 
 /// Returns the loss that precedes the snapshot `newest`, and the last change of its etcd cluster
 /// that can be restored. Neither `listed` nor `manifests` is read again.
 ///
 /// Errors are ignored, because a fault of the change archive must not hide the snapshots.
-pub(crate) async fn read_loss_and_last_change(
+pub async fn read_loss_and_last_change(
     repository: &Repository,
     listed: ClusterOverview,
     manifests: &[LoadedManifest],

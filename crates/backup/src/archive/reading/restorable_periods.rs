@@ -13,6 +13,9 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
+use etcdr_setup::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
+use etcdr_setup::trust::memory::Memory;
+use etcdr_setup::trust::memory::changes::MissingChanges;
 
 use super::finder::Finder;
 use super::survey::{SurveyedTimeline, revisions_protected_by_holds, timelines_of};
@@ -21,9 +24,6 @@ use crate::archive::graph::losses::last_lost_change;
 use crate::archive::graph::ranges::{RestorableRange, find_ranges, outer_range, retained_ranges};
 use crate::archive::graph::recovery_point::LastChange;
 use crate::archive::graph::timelines::Timeline;
-use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
-use crate::setup::trust::memory::Memory;
-use crate::setup::trust::memory::changes::MissingChanges;
 
 /// Returns the restorable periods, the individual snapshots and the gaps in chronological order.
 /// Excludes snapshots that are corrupt or have no plausible time, and changes without a base
@@ -74,7 +74,7 @@ impl Finder<'_> {
     }
 
     /// Selects one of the past seconds that have a plan, using the random number `random`.
-    pub(crate) async fn random_restorable_second(
+    pub async fn random_restorable_second(
         &self,
         random: u64,
     ) -> Result<Option<DateTime<Utc>>, RepositoryError> {

@@ -2,6 +2,11 @@
 //! result.
 
 use etcdr_repository::{Repository, SnapshotName};
+use etcdr_setup::OperationError as _;
+use etcdr_setup::backup_cache::{
+    BackupCacheLoader, ClusterBackupCache, is_corruption, is_unavailable,
+};
+use etcdr_setup::support::skipped::SkippedData;
 
 use crate::Error;
 use crate::archive::graph::recovery_point::{FoundPoint, PointName, SearchScope};
@@ -9,8 +14,6 @@ use crate::archive::graph::seen::{Position, Seen};
 use crate::archive::graph::skipped::{
     Choice, FailedSegment, failed_segments, newest_readable_point, skipped_snapshots,
 };
-use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, is_corruption, is_unavailable};
-use crate::support::skipped::SkippedData;
 
 /// Returns what a search for `name` has seen in the repository, given its `result`.
 pub(super) async fn seen_by_search(

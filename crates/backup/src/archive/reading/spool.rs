@@ -9,11 +9,11 @@ use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::stream::{MAX_SEGMENT_BYTES, SegmentHeader, TimelineId};
 use etcdr_schemas::{Notice, NoticeKind, Subcommand, message};
+use etcdr_setup::support::skipped::SkippedData;
+use etcdr_setup::{Error as SetupError, state};
 
 use crate::Error;
 use crate::archive::graph::seen::{Place, Position, Seen};
-use crate::setup::state;
-use crate::support::skipped::SkippedData;
 
 /// The maximum number of unusable files at the end of a timeline that are read.
 const MAX_UNUSABLE_FILES: usize = 3;
@@ -111,8 +111,10 @@ fn read_ends(dir: &Path, files: &[String]) -> (Vec<SegmentHeader>, Vec<SkippedDa
                 break;
             }
             // The agent has uploaded the file since the listing.
-            Err(Error::Io(error)) if error.kind() == ErrorKind::NotFound => {}
-            Err(Error::Io(error)) => unusable.push(SkippedData::unreadable_spool(&path, &error)),
+            Err(Error::Setup(SetupError::Io(error))) if error.kind() == ErrorKind::NotFound => {}
+            Err(Error::Setup(SetupError::Io(error))) => {
+                unusable.push(SkippedData::unreadable_spool(&path, &error))
+            }
             Err(error) => unusable.push(SkippedData::from_error(path.display(), &error)),
         }
     }

@@ -9,6 +9,7 @@ use etcdr_repository::{Error as RepositoryError, HoldState, ListedSegment, Repos
 use etcdr_schemas::report::StreamPart;
 use etcdr_schemas::stream::{SegmentHeader, TimelineId, TimelineRecord};
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
+use etcdr_setup::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
 use crate::archive::graph::base_snapshots::Candidates;
 use crate::archive::graph::coverage::{Edge, select_chain};
@@ -16,7 +17,6 @@ use crate::archive::graph::revision_times::start_of_period;
 use crate::archive::graph::timeline_end::find_timeline_end;
 use crate::archive::graph::timeline_records::read_or_rebuild_record;
 use crate::archive::graph::timelines::{Timeline, sort_chronologically};
-use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
 
 /// A timeline with its stored segments.
 #[derive(Debug, Clone)]
@@ -60,7 +60,7 @@ pub async fn survey(
     cluster: &ClusterName,
 ) -> Result<Vec<SurveyedTimeline>, RepositoryError> {
     let mut loader = BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC);
-    let timelines = loader.survey(ClusterBackupCache::all_segments).await?;
+    let timelines = survey_segments(&mut loader, ClusterBackupCache::all_segments).await?;
     // The caller would report the object as corrupt.
     let segments = timelines.iter().flat_map(|timeline| &timeline.segments);
     let segments = segments.filter_map(|it| loader.cache.unavailable_segment(&it.listed));
@@ -81,7 +81,7 @@ pub(crate) async fn survey_since(
 }
 
 /// Like [`survey_since`], but also leaves out the segments that start after revision `last`.
-pub(crate) async fn survey_period(
+pub async fn survey_period(
     repository: &Repository,
     cluster: &ClusterName,
     since: DateTime<Utc>,
@@ -95,60 +95,59 @@ pub(crate) async fn survey_period(
         }
         cache.segments_within(timeline, start_of_period(cache, timeline, since)?.min(last)..=last)
     };
-    BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC).survey(list).await
+    let mut loader = BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC);
+    survey_segments(&mut loader, list).await
 }
 
-impl BackupCacheLoader<'_> {
-    /// Returns the timelines with the segments that `list` selects.
-    pub(super) async fn survey<F>(
-        &mut self,
-        list: F,
-    ) -> Result<Vec<SurveyedTimeline>, RepositoryError>
-    where
-        F: Fn(&ClusterBackupCache, TimelineId) -> Result<Vec<ListedSegment>, UncachedObjects>,
-    {
-        let read = self.load_until_decided(|cache| {
-            UncachedObjects::collect_all(cache.timeline_ids()?.iter().map(|id| {
-                let segments = with_headers(cache, &list(cache, *id)?)?;
-                let (record, lost) =
-                    match (read_or_rebuild_record(cache, *id)?, cache.timeline_record(*id)?) {
-                        (Some(resolved), _) => (resolved.record, resolved.stored_record_problem),
-                        // The segments are reported even if nothing confirms their record.
-                        (None, Ok((record, _))) if !segments.is_empty() => {
-                            (record.clone(), Some("the record is not signed".to_owned()))
-                        }
-                        (None, _) => return Ok(None),
-                    };
-                let (held, pruned_until, agreed_until, expired) = Default::default();
-                Ok(Some(SurveyedTimeline {
-                    record,
-                    lost,
-                    segments,
-                    held,
-                    pruned_until,
-                    agreed_until,
-                    expired,
-                }))
+/// Returns the timelines with the segments that `list` selects.
+pub(super) async fn survey_segments<F>(
+    loader: &mut BackupCacheLoader<'_>,
+    list: F,
+) -> Result<Vec<SurveyedTimeline>, RepositoryError>
+where
+    F: Fn(&ClusterBackupCache, TimelineId) -> Result<Vec<ListedSegment>, UncachedObjects>,
+{
+    let read = loader.load_until_decided(|cache| {
+        UncachedObjects::collect_all(cache.timeline_ids()?.iter().map(|id| {
+            let segments = with_headers(cache, &list(cache, *id)?)?;
+            let (record, lost) =
+                match (read_or_rebuild_record(cache, *id)?, cache.timeline_record(*id)?) {
+                    (Some(resolved), _) => (resolved.record, resolved.stored_record_problem),
+                    // The segments are reported even if nothing confirms their record.
+                    (None, Ok((record, _))) if !segments.is_empty() => {
+                        (record.clone(), Some("the record is not signed".to_owned()))
+                    }
+                    (None, _) => return Ok(None),
+                };
+            let (held, pruned_until, agreed_until, expired) = Default::default();
+            Ok(Some(SurveyedTimeline {
+                record,
+                lost,
+                segments,
+                held,
+                pruned_until,
+                agreed_until,
+                expired,
             }))
-        });
-        let mut timelines: Vec<_> = read.await?.into_iter().flatten().collect();
-        if timelines.is_empty() {
-            return Ok(timelines);
-        }
-
-        sort_chronologically(&mut timelines, |timeline| &timeline.record);
-        let (repository, cluster) = (self.source.repository, self.source.cluster);
-        let holds = Box::pin(repository.holds(cluster, DateTime::<Utc>::MIN_UTC));
-        let (holds, deletion_log) = tokio::try_join!(holds, Box::pin(repository.ledger(cluster)))?;
-        for (timeline, surveyed) in timelines_of(&timelines).into_iter().zip(&mut timelines) {
-            surveyed.held = revisions_protected_by_holds(&holds, timeline.id);
-            surveyed.pruned_until = deletion_log.changes_until(timeline.id);
-            surveyed.agreed_until = timeline.last_valid_revision;
-            let find = |cache: &_| surveyed.find_expired_parts(cache, &timeline);
-            surveyed.expired = self.load_until_decided(find).await?;
-        }
-        Ok(timelines)
+        }))
+    });
+    let mut timelines: Vec<_> = read.await?.into_iter().flatten().collect();
+    if timelines.is_empty() {
+        return Ok(timelines);
     }
+
+    sort_chronologically(&mut timelines, |timeline| &timeline.record);
+    let (repository, cluster) = (loader.source.repository, loader.source.cluster);
+    let holds = Box::pin(repository.holds(cluster, DateTime::<Utc>::MIN_UTC));
+    let (holds, deletion_log) = tokio::try_join!(holds, Box::pin(repository.ledger(cluster)))?;
+    for (timeline, surveyed) in timelines_of(&timelines).into_iter().zip(&mut timelines) {
+        surveyed.held = revisions_protected_by_holds(&holds, timeline.id);
+        surveyed.pruned_until = deletion_log.changes_until(timeline.id);
+        surveyed.agreed_until = timeline.last_valid_revision;
+        let find = |cache: &_| surveyed.find_expired_parts(cache, &timeline);
+        surveyed.expired = loader.load_until_decided(find).await?;
+    }
+    Ok(timelines)
 }
 
 pub(super) fn timelines_of(timelines: &[SurveyedTimeline]) -> Vec<Timeline> {

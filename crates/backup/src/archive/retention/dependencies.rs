@@ -6,10 +6,10 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::lineages::ArchivedTimeline;
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::{ClusterName, SnapshotId};
+use etcdr_setup::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 use crate::archive::graph::retained::RetainedPlans;
 pub use crate::archive::graph::retained::{KnownSnapshots, OldSegments};
-use crate::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 /// Returns the snapshots that retention must keep because archived changes are replayed on them.
 /// Segments in `expired` are ignored, whether or not they have been deleted yet.
@@ -28,7 +28,7 @@ pub async fn required_snapshots(
 
 impl KnownSnapshots<'_> {
     /// Like [`required_snapshots`], but also returns the timelines, which can end a lineage.
-    pub(crate) async fn required_with_timelines(
+    pub async fn required_with_timelines(
         self,
         repository: &Repository,
         cluster: &ClusterName,
@@ -42,7 +42,7 @@ impl KnownSnapshots<'_> {
     }
 
     /// Returns the snapshots that are needed to restore the end of every lineage and fork.
-    pub(crate) async fn needed_by_ends(
+    pub async fn needed_by_ends(
         self,
         repository: &Repository,
         cluster: &ClusterName,

@@ -15,6 +15,7 @@ use etcdr_schemas::report::PrunedStream;
 use etcdr_schemas::stream::{SegmentKind, TimelineId};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, ClusterName, Revision, SnapshotId};
+use etcdr_setup::backup_cache::{BackupCacheLoader, is_unavailable, merge_listings};
 use serde_json::Map;
 
 use super::dependencies::{KnownSnapshots, OldSegments};
@@ -23,7 +24,6 @@ use super::passes::{Pass, ShortSegmentPasses};
 use crate::archive::graph::coverage;
 use crate::archive::graph::retained::{ExpiredChanges, retention_period};
 use crate::archive::graph::timeline_records::is_corruption;
-use crate::backup_cache::{BackupCacheLoader, is_unavailable, merge_listings};
 
 /// The number of keys beyond which those of short segments are left out of [`OldSegments`].
 const MAX_EXPIRED_KEYS: usize = 250_000;
@@ -139,7 +139,7 @@ pub async fn prune(
 
 /// Deletes all timelines and forks of an etcd cluster. Returns `false` if the storage backend
 /// denies a deletion.
-pub(crate) async fn delete_timelines(
+pub async fn delete_timelines(
     repository: &Repository,
     cluster: &ClusterName,
     cluster_id: ClusterId,

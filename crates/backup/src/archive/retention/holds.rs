@@ -19,7 +19,7 @@ impl FoundPoint {
     /// Returns the changes that a hold must protect in addition to the base snapshot, or `None` if
     /// the snapshot alone contains this recovery point.
     #[must_use]
-    pub(crate) fn to_hold(&self) -> Option<HeldPoints> {
+    pub fn to_hold(&self) -> Option<HeldPoints> {
         let points = HeldPoints { timeline: self.timeline, last: self.revision };
         (self.revision > self.base.revision()).then_some(points)
     }
@@ -73,7 +73,7 @@ pub async fn hold(
 ///
 /// # Errors
 /// Fails if the storage backend fails.
-pub(crate) async fn copy_hold_if_stronger(
+pub async fn copy_hold_if_stronger(
     repository: &Repository,
     cluster: &ClusterName,
     source_hold: Hold,

@@ -6,17 +6,18 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::{Error as RepositoryError, ListedSegment, Repository, Work, precedence};
 use etcdr_schemas::stream::{SegmentHeader, SegmentKind, StoredPosition, TimelineId};
 use etcdr_schemas::{ClusterName, Diagnose as _, Revision};
+use etcdr_setup::backup_cache::is_corruption;
 use futures_util::TryStreamExt as _;
 
 use crate::archive::graph::coverage::contiguous_ranges;
-use crate::backup_cache::is_corruption;
 
 /// The tolerated error of the clocks that date a segment.
 const MAX_CLOCK_ERROR: TimeDelta = TimeDelta::hours(1);
 
 /// The extent to which a merged segment is checked before it stands in for short ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum MergedSegmentCheck {
+pub enum MergedSegmentCheck {
+    /// Only its header is read.
     Header,
     /// The checksum of the body is verified too, as it must be before a deletion.
     Body,
@@ -59,7 +60,7 @@ fn join_ranges(ranges: &[MergedRange]) -> Vec<MergedRange> {
 ///
 /// # Errors
 /// Fails if the storage backend fails.
-pub(crate) async fn delete_merged_segments(
+pub async fn delete_merged_segments(
     repository: &Repository,
     (cluster, timeline): (&ClusterName, TimelineId),
     (pack, last): (&ListedSegment, Revision),
@@ -81,7 +82,7 @@ pub(crate) async fn delete_merged_segments(
 ///
 /// # Errors
 /// Fails if the storage backend is unavailable. An unreadable merged segment contains nothing.
-pub(crate) async fn find_merged_segments(
+pub async fn find_merged_segments(
     repository: &Repository,
     packs: &[ListedSegment],
     short: &[&ListedSegment],

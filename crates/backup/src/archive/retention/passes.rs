@@ -9,7 +9,7 @@ use etcdr_schemas::{ClusterName, Revision};
 use crate::archive::graph::retained::SHORT_SEGMENTS_PER_PASS;
 
 /// Lists the short segments of a timeline in ascending passes.
-pub(crate) struct ShortSegmentPasses<'a> {
+pub struct ShortSegmentPasses<'a> {
     repository: &'a Repository,
     cluster: &'a ClusterName,
     timeline: TimelineId,
@@ -18,13 +18,14 @@ pub(crate) struct ShortSegmentPasses<'a> {
 }
 
 /// All short segments that start within a range. The ranges of all passes cover every revision.
-pub(crate) struct Pass {
+pub struct Pass {
     pub(crate) starts: RangeInclusive<Revision>,
-    pub(crate) short: Vec<ListedSegment>,
+    pub short: Vec<ListedSegment>,
 }
 
 impl<'a> ShortSegmentPasses<'a> {
-    pub(crate) const fn new(
+    /// Starts before the first segment of `timeline`.
+    pub const fn new(
         repository: &'a Repository,
         cluster: &'a ClusterName,
         timeline: TimelineId,
@@ -36,7 +37,7 @@ impl<'a> ShortSegmentPasses<'a> {
     ///
     /// # Errors
     /// Fails if the listing fails.
-    pub(crate) async fn next(&mut self) -> Result<Option<Pass>, RepositoryError> {
+    pub async fn next(&mut self) -> Result<Option<Pass>, RepositoryError> {
         let Self { repository, cluster, timeline, .. } = *self;
         let Some(start) = self.next_start else { return Ok(None) };
         let (rest, limit) = (start..=Revision(i64::MAX), Some(SHORT_SEGMENTS_PER_PASS));
@@ -52,7 +53,7 @@ impl<'a> ShortSegmentPasses<'a> {
 
 impl Pass {
     /// Returns those of `packs`, which must be sorted, that start within this pass.
-    pub(crate) fn own_packs<'p>(&self, packs: &'p [ListedSegment]) -> &'p [ListedSegment] {
+    pub fn own_packs<'p>(&self, packs: &'p [ListedSegment]) -> &'p [ListedSegment] {
         let from = packs.partition_point(|pack| pack.first < *self.starts.start());
         let to = packs.partition_point(|pack| pack.first <= *self.starts.end());
         packs.get(from..to).unwrap_or_default()

@@ -9,17 +9,18 @@ use etcdr_schemas::checksums::WrappedSecret;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::stream::{AccountsState, SegmentHeader, SegmentWriter, StreamHash, TimelineId};
 use etcdr_schemas::{ClusterId, ClusterName, MemberId, Revision, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::schedule::in_window;
+use etcdr_setup::{Clock, Error as SetupError};
 use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::changes::WatchReader;
+use crate::Error;
 use crate::archive::reading::records::read_timeline_record;
 use crate::save::watch_gate::{WatchGate, watch_new_changes};
 use crate::save::{AgreementPolicy, connect_to_member};
-use crate::setup::settings::Settings;
-use crate::support::schedule::in_window;
-use crate::{Clock, Error};
 
 /// The progress of the change archive, as reported by an [`Archiver`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -217,7 +218,7 @@ impl Archiver<'_> {
                 }
                 Err(error) => {
                     let fallback = self.connect_to_any((self.others)()).await?;
-                    return fallback.ok_or(Error::Node(error));
+                    return fallback.ok_or(Error::Setup(SetupError::Node(error)));
                 }
                 result => return Ok(result?),
             }
@@ -239,9 +240,12 @@ pub(super) async fn other_voting_members(client: &Client, own_id: MemberId) -> V
 
 /// The connections to the watched member and to the repository that stores its changes.
 #[derive(Clone)]
-pub(super) struct ArchiveSession {
+pub struct ArchiveSession {
+    /// The repository that receives the changes.
     pub repository: Repository,
+    /// The connection to the watched member.
     pub client: Client,
+    /// The status that the member reported when the session began.
     pub member_status: Status,
 }
 

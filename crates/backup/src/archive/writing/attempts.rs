@@ -9,6 +9,7 @@ use etcdr_repository::{
     Error as RepositoryError, Repository, SealedSegment, StoreFault, WriteCondition,
 };
 use etcdr_schemas::Diagnose;
+use etcdr_setup::Error as SetupError;
 use tokio::time::timeout;
 
 use crate::Error;
@@ -85,10 +86,10 @@ impl StorageAttempts {
         let error = match timeout(time_limit, request).await {
             Ok(Err(error)) if is_storage_outage(&error) => error.into(),
             Ok(result) => return result.map(Some),
-            Err(_) => Error::Local {
+            Err(_) => Error::Setup(SetupError::Local {
                 what: "cannot upload changes to the storage backend".to_owned(),
                 source: io::ErrorKind::TimedOut.into(),
-            },
+            }),
         };
         tracing::debug!(%error, "cannot archive changes until the storage backend responds");
         let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);

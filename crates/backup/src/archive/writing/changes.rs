@@ -12,12 +12,13 @@ use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{EncodedSegment, Encoder, ReceiveTime, deletion};
 use etcdr_schemas::Revision;
 use etcdr_schemas::stream::{RowSum, SegmentHeader};
+use etcdr_setup::Clock;
 use tokio::task::spawn_blocking;
 use tokio::time::{Interval, interval};
 
 use super::placement::RevisionSums;
+use crate::Error;
 use crate::archive::reading::joins::add_record;
-use crate::{Clock, Error};
 
 /// The memory that a buffered record uses in addition to its message. The record is copied while
 /// its segment is built.

@@ -13,6 +13,8 @@ use etcdr_node::Client;
 use etcdr_schemas::file_watch::Access;
 use etcdr_schemas::stream::{Position, SegmentHeader};
 use etcdr_schemas::{ClusterId, RaftIndex, Revision, Term};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::state;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
@@ -20,8 +22,6 @@ use super::archiver::Archiver;
 use super::changes::{MvccRecordBuffer, WatchReader};
 use crate::Error;
 use crate::save::member_records::timeline_watch_gate;
-use crate::setup::settings::Settings;
-use crate::setup::state;
 
 /// The numbers of last revisions that get a checksum each. The longest run that etcd still has is
 /// compared, because a cluster that was rolled back may repeat its last changes.

@@ -6,13 +6,13 @@ use std::time::Duration;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
+use etcdr_setup::backup_cache::BackupCacheLoader;
+use etcdr_setup::settings::Settings;
 use tokio::time::Instant;
 
 use crate::Error;
 use crate::archive::graph::timeline_end::find_timeline_end;
 use crate::archive::graph::timelines::Timeline;
-use crate::backup_cache::BackupCacheLoader;
-use crate::setup::settings::Settings;
 
 /// The time that a revision may take to reach the archive, unless `stream.interval` needs more.
 const MAX_DELAY: Duration = Duration::from_secs(600);

@@ -6,6 +6,7 @@ use etcdr_node::Client;
 use etcdr_repository::Repository;
 use etcdr_schemas::backoff::Backoff;
 use etcdr_schemas::{MemberId, Revision};
+use etcdr_setup::{Error as SetupError, OperationError as _};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -86,8 +87,11 @@ fn plan_retry(error: &Error, failures: u32, duration: Duration) -> (u32, Duratio
     }
 
     let failures = if duration > FAILURE_BACKOFF.most { 1 } else { failures + 1 };
-    let backoff =
-        if matches!(error, Error::Node(_)) { MEMBER_DOWN_BACKOFF } else { FAILURE_BACKOFF };
+    let backoff = if matches!(error, Error::Setup(SetupError::Node(_))) {
+        MEMBER_DOWN_BACKOFF
+    } else {
+        FAILURE_BACKOFF
+    };
     (failures, backoff.pause(failures, u32::MAX))
 }
 
@@ -309,7 +313,7 @@ impl<'a> Archiver<'a> {
     ) -> Result<Error, Error> {
         match error {
             Error::NoBase { .. } | Error::Parted { .. } => Ok(error),
-            Error::Repository(error) if is_corruption(&error) => {
+            Error::Setup(SetupError::Repository(error)) if is_corruption(&error) => {
                 let why = format!("the change archive is corrupt ({error})");
                 if self.has_many_recent_timelines(session).await? {
                     let why = format!(
@@ -427,7 +431,7 @@ impl<'a> Archiver<'a> {
             attempts += 1;
             let queues = (witness, merges.clone());
             match ArchiveWriter::new(self, session.clone(), position.clone(), queues).await {
-                Err(Error::Repository(error))
+                Err(Error::Setup(SetupError::Repository(error)))
                     if is_storage_outage(&error)
                         && attempts < MAX_WRITER_OPEN_ATTEMPTS
                         && !*stop.borrow() =>
@@ -518,19 +522,24 @@ impl<'a> Archiver<'a> {
 
 #[cfg(test)]
 mod tests {
+    use etcdr_setup::settings::Settings;
+
     use super::*;
-    use crate::setup::settings::Settings;
 
     #[tokio::test]
     async fn retries_back_off_unless_the_repository_is_not_initialized() {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = Settings::default();
         settings.config.repository.url = format!("file://{}", dir.path().display());
-        let missing = settings.open().await.unwrap_err();
+        let missing = settings.open().await.unwrap_err().into();
 
         assert_eq!(plan_retry(&missing, 5, Duration::ZERO), (0, Duration::from_secs(2)));
-        let (failures, pause) = plan_retry(&Error::NoResponse, 5, Duration::ZERO);
+        let (failures, pause) =
+            plan_retry(&Error::Setup(SetupError::NoResponse), 5, Duration::ZERO);
         assert!(failures == 6 && pause > Duration::from_secs(15), "{pause:?}");
-        assert_eq!(plan_retry(&Error::NoResponse, 5, Duration::from_secs(3600)).0, 1);
+        assert_eq!(
+            plan_retry(&Error::Setup(SetupError::NoResponse), 5, Duration::from_secs(3600)).0,
+            1
+        );
     }
 }

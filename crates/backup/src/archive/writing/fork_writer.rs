@@ -8,13 +8,13 @@ use etcdr_schemas::stream::{
     STREAM_FORMAT, SegmentHeader, TimelineAfter, TimelineId, TimelineRecord,
 };
 use etcdr_schemas::{Revision, SnapshotId};
+use etcdr_setup::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 use crate::Error;
 use crate::archive::graph::forks::Fork;
 use crate::archive::graph::recovery_point::PointName;
 use crate::archive::reading::finder::Finder;
 use crate::archive::retention::holds::hold;
-use crate::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 /// The forks of one etcd cluster.
 #[derive(Debug)]

@@ -10,6 +10,7 @@ use etcdr_node::{Client, ConnectOptions, HashKvReply};
 use etcdr_schemas::manifest::HashKv;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{Behavior, MemberId, Revision};
+use etcdr_setup::support::response_timeout::response_timeout;
 use tokio::time::Instant;
 
 use super::archiver::{Archiver, other_voting_members};
@@ -18,7 +19,6 @@ use crate::save::policy::HashTiming;
 use crate::save::{
     ETCD_QUERY_TIMEOUT, HashResponse, MemberHash, compare_hashes, connect_to_member, hash_at,
 };
-use crate::support::response_timeout::response_timeout;
 
 /// The minimum time between two hashes that the members must compute. It also delays the first
 /// hash, because an agent in a restart loop would otherwise block writes on every start.

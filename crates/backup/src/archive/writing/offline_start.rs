@@ -9,6 +9,7 @@ use etcdr_node::{Client, Status};
 use etcdr_repository::Repository;
 use etcdr_schemas::stream::{Position, SegmentHeader, SegmentKind};
 use etcdr_schemas::{Diagnose as _, Revision};
+use etcdr_setup::{Error as SetupError, trust};
 use tokio::time::{sleep, timeout};
 
 use super::archiver::{Archiver, UNKNOWN_SECRET};
@@ -21,7 +22,6 @@ use super::spool::{LaterChanges, SegmentSpool};
 use crate::Error;
 use crate::archive::reading::metadata::CompactionLog;
 use crate::save::member_records::{MAX_CATCH_UP_REVISIONS, timeline_watch_gate};
-use crate::setup::trust;
 
 /// The time after which a repository that has not opened yet counts as unavailable.
 const FIRST_OPEN_TIMEOUT: Duration = Duration::from_secs(4);
@@ -272,7 +272,7 @@ impl<'a> Archiver<'a> {
         has_spooled_changes: bool,
     ) -> Result<Repository, Error> {
         loop {
-            match self.settings.open().await {
+            match self.settings.open().await.map_err(Error::from) {
                 Err(error) if !error.is_permanent() || has_spooled_changes && is_outage(&error) => {
                     tracing::debug!(%error, "cannot archive changes until the storage backend \
                         responds");
@@ -285,5 +285,5 @@ impl<'a> Archiver<'a> {
 }
 
 fn is_outage(error: &Error) -> bool {
-    matches!(error, Error::Repository(error) if is_storage_outage(error))
+    matches!(error, Error::Setup(SetupError::Repository(error)) if is_storage_outage(error))
 }

@@ -8,11 +8,12 @@ use std::time::Duration;
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
+use etcdr_setup::OperationError as _;
+use etcdr_setup::support::response_timeout::response_timeout;
 use tokio::time::Instant;
 
 use super::archiver::Archiver;
 use crate::Error;
-use crate::support::response_timeout::response_timeout;
 
 /// The timeout for checking that objects exist. A slower storage backend is treated as unavailable,
 /// and its objects are not considered missing.
@@ -201,7 +202,7 @@ impl ArchivePresenceCheck {
                     self.state = ArchiveState::Unavailable;
                 } else if self.state != ArchiveState::RepositoryDeleted {
                     self.state = ArchiveState::RepositoryDeleted;
-                    (archiver.report_lost)(&error);
+                    (archiver.report_lost)(&error.into());
                 }
             }
             Ok(Err(_)) | Err(_) => {}

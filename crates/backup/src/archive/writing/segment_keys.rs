@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use etcdr_repository::{Recipients, Repository, SigningKey};
 use etcdr_schemas::secrets::StoreVariables;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust;
 use tokio::time::{Instant, timeout};
 
 use super::archiver::Archiver;
 use crate::Error;
-use crate::setup::settings::Settings;
-use crate::setup::trust;
 
 /// The interval at which the recipients and the signing key are reloaded, and the repository is
 /// opened with the current credentials.

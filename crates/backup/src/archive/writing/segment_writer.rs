@@ -12,6 +12,9 @@ use etcdr_schemas::stream::{
     StreamHash, TimelineBeginning, TimelineId,
 };
 use etcdr_schemas::{Behavior, ClusterName, Revision, Sha256Digest};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::state::SeenChanges;
+use etcdr_setup::trust::memory::Memory;
 use serde_json::Map;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
@@ -37,8 +40,6 @@ use crate::archive::graph::timeline_records::{ResolvedTimelineRecord, is_corrupt
 use crate::archive::reading::metadata::CompactionLog;
 use crate::archive::reading::records::read_timeline_record;
 use crate::save::policy::HashTiming;
-use crate::setup::state::SeenChanges;
-use crate::setup::trust::memory::Memory;
 
 /// The maximum size of the records in one segment. Without it, a backlog could exceed what readers
 /// accept in one object.
@@ -433,7 +434,7 @@ impl ArchiveWriter {
             let peer_segments = match at_end {
                 PeerSegmentStatus::Absent if !self.wrote_last_segment => {
                     match self.adopt_peer_segments(archiver).await {
-                        Err(Error::Repository(error))
+                        Err(Error::Setup(SetupError::Repository(error)))
                             if self.is_draining && is_corruption(&error) =>
                         {
                             return self.write_pending_as_merged(archiver, error.into()).await;

@@ -15,6 +15,8 @@ use etcdr_repository::{ChecksumKeys, Repository, SealedSegment};
 use etcdr_schemas::Revision;
 use etcdr_schemas::file_watch::{self, Access};
 use etcdr_schemas::stream::{Position, RowSum, SegmentHeader, SegmentKind, TimelineId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::{Error as SetupError, state};
 use tokio::time::Instant;
 
 use super::archiver::Archiver;
@@ -24,8 +26,6 @@ use super::placement::{Comparison, RevisionSums, SpoolDecision, Trail};
 use super::stored_end::read_headers_around;
 use crate::Error;
 use crate::archive::reading::spool::{read_limited, read_spooled};
-use crate::setup::settings::Settings;
-use crate::setup::state;
 
 /// The time between two attempts to upload the spool. New changes are spooled in the meantime.
 const UPLOAD_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -295,7 +295,7 @@ impl SegmentSpool {
                 return Err(failure);
             }
         }
-        Err(Error::NoResponse)
+        Err(Error::Setup(SetupError::NoResponse))
     }
 
     /// Compares the oldest consecutive files with their timeline, and stores or deletes them.
@@ -372,7 +372,7 @@ impl SegmentSpool {
                 self.read_failures = 0;
                 Ok(Some(segment))
             }
-            Err(Error::Io(error)) if self.read_failures < MAX_READ_RETRIES => {
+            Err(Error::Setup(SetupError::Io(error))) if self.read_failures < MAX_READ_RETRIES => {
                 tracing::warn!(%error, file = file.name, "cannot read spooled changes");
                 self.read_failures += 1;
                 Ok(None)

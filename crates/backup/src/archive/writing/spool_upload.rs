@@ -6,12 +6,13 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::Repository;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::{Notice, NoticeKind};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::memory::Memory;
 
 use super::spool::{SegmentSpool, foreign_repository_id};
 use crate::Error;
 use crate::archive::reading::spool::{list_spool, read_spooled};
-use crate::setup::settings::Settings;
-use crate::setup::trust::memory::Memory;
 
 /// Stores the intact segments of this host's spool as the agent would, but deletes no file. Appends
 /// a note about what was stored to `notices`, and a warning about each part that was not.
@@ -26,9 +27,11 @@ pub async fn upload_spool(
     let repository = settings.open().await?.with_signer(settings.signing_key()?);
     let mut is_empty = true;
     for dir in Memory::from_settings(settings).spool_dirs(&settings.config.cluster) {
-        let listing = list_spool(&dir).map_err(|source| Error::Local {
-            what: format!("cannot list the spool {}", dir.display()),
-            source,
+        let listing = list_spool(&dir).map_err(|source| {
+            Error::Setup(SetupError::Local {
+                what: format!("cannot list the spool {}", dir.display()),
+                source,
+            })
         })?;
         notices.extend(listing.set_aside);
         for (timeline, mut files) in listing.timelines {

@@ -11,10 +11,10 @@ use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::config::StreamConfig;
 use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterName, Revision};
+use etcdr_setup::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 use crate::archive::graph::chains::competing_segments;
 use crate::archive::graph::coverage::RevisionSpan;
-use crate::backup_cache::{BackupCacheLoader, UncachedObjects};
 
 /// The number of intervals that a standby may need to notice or write a segment.
 const MAX_QUIET_INTERVALS: u32 = 4;

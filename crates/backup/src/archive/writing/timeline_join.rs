@@ -18,6 +18,7 @@ use super::timeline_start::ActiveTimeline;
 use crate::Error;
 use crate::archive::graph::timeline_records::read_or_rebuild_record;
 use crate::archive::graph::timelines::Timeline;
+use crate::archive::reading::finder::decide_with_newest_timelines;
 use crate::save::member_records::{
     MAX_CATCH_UP_REVISIONS, RecordComparison, compare_with_member, has_record_range,
     read_earlier_headers, read_last_segments, timeline_watch_gate,
@@ -169,7 +170,7 @@ impl<'a> Archiver<'a> {
         // Undoing a restore brings back the old cluster, which then needs a new timeline to become
         // the newest again.
         let mut loader = self.loader(repository);
-        let timeline = loader.search(Timeline::load_last).await?;
+        let timeline = decide_with_newest_timelines(&mut loader, Timeline::load_last).await?;
         if timeline.is_some_and(|last| last.id.cluster_id != timeline_id.cluster_id) {
             return no_base("another etcd cluster was archived in the meantime".to_owned());
         }

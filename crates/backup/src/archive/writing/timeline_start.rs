@@ -7,6 +7,8 @@ use etcdr_schemas::stream::{
     STREAM_FORMAT, SegmentKind, StreamHash, TimelineAfter, TimelineId, TimelineRecord,
 };
 use etcdr_schemas::{ClusterId, Revision};
+use etcdr_setup::backup_cache::{BackupCacheLoader, is_unavailable, merge_listings};
+use etcdr_setup::settings::{Settings, query_secondaries_in_background};
 use futures_util::future::join;
 
 use super::archiver::{ArchiveSession, Archiver, ResumePosition, newest_timeline};
@@ -22,10 +24,9 @@ use crate::archive::graph::timeline_records::{
     ResolvedTimelineRecord, is_corruption, read_or_rebuild_record,
 };
 use crate::archive::graph::timelines::Timeline;
+use crate::archive::reading::finder::decide_with_newest_timelines;
 use crate::archive::reading::records::read_timeline_record;
 use crate::archive::retention::expiration::ArchiveRetentionWindow;
-use crate::backup_cache::{BackupCacheLoader, is_unavailable, merge_listings};
-use crate::setup::settings::{Settings, query_secondaries_in_background};
 
 /// The maximum number of segment headers searched for the last hash that the members agreed on.
 /// This covers more than a day of merged segments.
@@ -214,11 +215,11 @@ impl<'a> Archiver<'a> {
 
         let timeline = next_timeline_id(member_status.cluster_id, newest)?;
         let previous = match newest {
-            None => self
-                .loader(repository)
-                .search(Timeline::load_last)
-                .await?
-                .map(|timeline| timeline.id),
+            None => {
+                let loader = &mut self.loader(repository);
+                let last = decide_with_newest_timelines(loader, Timeline::load_last).await?;
+                last.map(|timeline| timeline.id)
+            }
             newest => newest,
         };
         let (reached, now) = match (primary_newest, replica_newest) {
@@ -308,7 +309,9 @@ async fn last_archived_revision(
     timeline: Option<TimelineId>,
 ) -> Result<Revision, Error> {
     let Some(timeline) = timeline else { return Ok(Revision::default()) };
-    let last = loader.search(|cache| last_change_of_timeline(cache, timeline)).await?;
+    let last =
+        decide_with_newest_timelines(&mut loader, |cache| last_change_of_timeline(cache, timeline))
+            .await?;
     Ok(last.map(|last| last.revision).unwrap_or_default())
 }
 

@@ -41,7 +41,7 @@ impl Fetcher<'_> {
 
     /// Fetches the file that `name` refers to among `cluster_files`. A file that turns out to be
     /// incomplete is marked, and the name is resolved again.
-    pub(crate) async fn resolve_and_fetch(
+    pub async fn resolve_and_fetch(
         &self,
         cluster_files: &mut ClusterFiles,
         name: &SnapshotName,

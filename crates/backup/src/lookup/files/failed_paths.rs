@@ -4,10 +4,10 @@
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_repository::unpack::FailedPath;
 use etcdr_schemas::{ClusterName, Notice, NoticeKind};
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::dating::MAX_BEHIND_UTC;
 use super::{ClusterFiles, FileRepository, FoundFile, names, stamps};
-use crate::support::skipped::SkippedData;
 
 impl FileRepository {
     /// Returns the failed paths, except those that belong to another known cluster.

@@ -11,14 +11,15 @@ use etcdr_restore_engine::stream::as_snapshot_file;
 use etcdr_schemas::diagnose::take_wrapped_error;
 use etcdr_schemas::report::FileState;
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, Progress};
+use etcdr_setup::Error as SetupError;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::alternative::{Alternative, PinnedPoint};
+use etcdr_setup::support::skipped::SkippedData;
+use etcdr_setup::support::stop::{StopFlag, StopOnDrop};
 use futures_util::StreamExt as _;
 
 use super::identify::classify_truncated_file;
 use super::{Error, FileRepository, FoundFile};
-use crate::setup::settings::Settings;
-use crate::support::alternative::{Alternative, PinnedPoint};
-use crate::support::skipped::SkippedData;
-use crate::support::stop::{StopFlag, StopOnDrop};
 
 /// Downloads and unpacks external snapshots.
 #[derive(Clone, Copy)]
@@ -136,28 +137,32 @@ impl Fetcher<'_> {
     fn attribute_error_to_file(&self, file: &FoundFile, error: Error) -> Error {
         use RepositoryError::{Archive, Damaged, NoIdentity, WrongIdentity};
         let is_truncated = match &error {
-            Error::Repository(error) => unpack::is_truncated(error),
-            Error::Engine(EngineError::Length { expected, actual }) => actual < expected,
+            Error::Setup(SetupError::Repository(error)) => unpack::is_truncated(error),
+            Error::Setup(SetupError::Engine(EngineError::Length { expected, actual })) => {
+                actual < expected
+            }
             _ => false,
         };
 
         let state = classify_truncated_file(&file.dated_file.listed_file, self.repository.now);
         match error {
             // age cannot distinguish a truncated chunk from a modified one.
-            Error::Repository(Damaged { reason, .. }) if file.facts.form == "age" => {
+            Error::Setup(SetupError::Repository(Damaged { reason, .. }))
+                if file.facts.form == "age" =>
+            {
                 file.unusable_error(state, reason)
             }
             _ if is_truncated => file.unusable_error(
                 state,
                 format!("it is truncated after {} bytes", file.dated_file.listed_file.size),
             ),
-            Error::Repository(NoIdentity { .. } | WrongIdentity { .. }) => {
+            Error::Setup(SetupError::Repository(NoIdentity { .. } | WrongIdentity { .. })) => {
                 Error::LockedFile(file.facts.name.clone())
             }
-            Error::Repository(Archive { reason, .. }) => {
+            Error::Setup(SetupError::Repository(Archive { reason, .. })) => {
                 file.unusable_error(FileState::Unreadable, reason)
             }
-            Error::Repository(Damaged { reason, .. }) => {
+            Error::Setup(SetupError::Repository(Damaged { reason, .. })) => {
                 file.unusable_error(FileState::Damaged, reason)
             }
             error if error.exit_code() == ExitCode::Damaged => {
@@ -190,8 +195,10 @@ fn decrypt_and_decompress(
 fn unwrap_io_error(error: std::io::Error) -> Error {
     let to_engine_error =
         |error| take_wrapped_error(error).unwrap_or_else(|source| EngineError::Source { source });
-    take_wrapped_error(error)
-        .map_or_else(|error| Error::Engine(to_engine_error(error)), Error::Repository)
+    match take_wrapped_error(error) {
+        Ok(error) => SetupError::Repository(error).into(),
+        Err(error) => to_engine_error(error).into(),
+    }
 }
 
 async fn run_blocking<T: Send + 'static>(

@@ -7,30 +7,31 @@ use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::lineage::{BreakKind, Evidence, relate};
 use etcdr_schemas::report::FileState;
 use etcdr_schemas::{Notice, NoticeKind};
+use etcdr_setup::settings::Settings;
 
 use super::revision_cache::{FileFetchBudget, FileRevision, RevisionCache};
 use super::series::stopped_series_warnings;
 use super::{ClusterFiles, Fetcher, FoundFile, MAX_RECENT_FILES, names};
-use crate::setup::settings::Settings;
 
 /// The minimum time between two snapshots for their revisions to be expected to differ. Kubernetes
 /// renews its leases every few seconds, and members lag by less than this.
 const MIN_COMPARISON_INTERVAL: TimeDelta = TimeDelta::minutes(1);
 
 /// A check that the recent files of one cluster contain new data.
-pub(crate) struct FreshnessCheck<'a> {
-    pub(crate) cache: RevisionCache<'a>,
+pub struct FreshnessCheck<'a> {
+    /// The revisions of the files that have been read before.
+    pub cache: RevisionCache<'a>,
 }
 
 impl<'a> FreshnessCheck<'a> {
     /// Creates a check, and loads the cached revisions of the cluster.
-    pub(crate) fn new(fetcher: Fetcher<'a>, cluster_files: &ClusterFiles) -> Self {
+    pub fn new(fetcher: Fetcher<'a>, cluster_files: &ClusterFiles) -> Self {
         Self { cache: RevisionCache::load(fetcher, cluster_files) }
     }
 
     /// Returns warnings for series that have stopped or contain old data, and notes for an idle
     /// cluster and for revisions that could not be compared.
-    pub(crate) async fn run(
+    pub async fn run(
         &mut self,
         cluster_files: &ClusterFiles,
         max_age: TimeDelta,
@@ -133,11 +134,7 @@ impl<'a> FreshnessCheck<'a> {
 
 impl ClusterFiles {
     /// Returns a note if the newest complete file is older than `max_age`.
-    pub(crate) fn outdated_snapshot_note(
-        &self,
-        max_age: TimeDelta,
-        now: DateTime<Utc>,
-    ) -> Option<Notice> {
+    pub fn outdated_snapshot_note(&self, max_age: TimeDelta, now: DateTime<Utc>) -> Option<Notice> {
         let newest = self.complete().next()?;
         (now - newest.facts.taken_at? > max_age).then(|| {
             NoticeKind::ExternalOld.with(format!(
@@ -149,7 +146,7 @@ impl ClusterFiles {
 }
 
 /// Returns the `watch.files_target_age` setting.
-pub(crate) fn configured_target_age(settings: &Settings) -> TimeDelta {
+pub fn configured_target_age(settings: &Settings) -> TimeDelta {
     TimeDelta::from_std(settings.config.watch.files_target_age.0).unwrap_or(TimeDelta::MAX)
 }
 

@@ -15,22 +15,22 @@ use etcdr_restore_engine::local::LocalFile;
 use etcdr_restore_engine::{buckets, facts, lineage, mvcc};
 use etcdr_schemas::lineage::{Fingerprint, State};
 use etcdr_schemas::{MemberId, RaftIndex, Revision};
+use etcdr_setup::state;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterFiles, FetchedFile, Fetcher, FoundFile};
-use crate::setup::state;
 
 /// The maximum size of a file or database that is fetched only to compare its revision.
 const MAX_COMPARISON_FILE_BYTES: u64 = 128 << 20;
 /// The maximum number of bytes that one command fetches from one repository only to compare
 /// revisions.
-pub(crate) const MAX_COMPARISON_TOTAL_BYTES: u64 = 512 << 20;
+pub const MAX_COMPARISON_TOTAL_BYTES: u64 = 512 << 20;
 /// The maximum number of files per cluster whose revisions are cached.
 const MAX_CACHED_REVISIONS: usize = 64;
 
 /// The limit on the files that are fetched only to read their revisions.
 #[derive(Debug)]
-pub(crate) struct FileFetchBudget {
+pub struct FileFetchBudget {
     /// The remaining number of files that may be fetched regardless of size or encryption.
     unconditional_files_left: AtomicU64,
     /// The remaining number of bytes for further small, unencrypted files.
@@ -38,7 +38,8 @@ pub(crate) struct FileFetchBudget {
 }
 
 impl FileFetchBudget {
-    pub(crate) const fn new(required_files: u64, optional_bytes: u64) -> Self {
+    /// Allows `required_files` downloads of any size, and further ones up to `optional_bytes`.
+    pub const fn new(required_files: u64, optional_bytes: u64) -> Self {
         Self {
             unconditional_files_left: AtomicU64::new(required_files),
             optional_bytes_left: AtomicU64::new(optional_bytes),
@@ -88,7 +89,7 @@ impl FileRevision {
 }
 
 /// The known revisions of one cluster's files.
-pub(crate) struct RevisionCache<'a> {
+pub struct RevisionCache<'a> {
     pub(super) fetcher: Fetcher<'a>,
     path: Option<PathBuf>,
     /// The most recently modified file comes first.
@@ -106,7 +107,7 @@ impl<'a> RevisionCache<'a> {
     }
 
     /// Caches the revision of a file that has already been fetched.
-    pub(crate) async fn insert(&mut self, fetched: &FetchedFile) {
+    pub async fn insert(&mut self, fetched: &FetchedFile) {
         if self.get(&fetched.file).is_some() {
             return;
         }

@@ -13,13 +13,13 @@ use etcdr_restore_engine::{Error as EngineError, facts, lineage};
 use etcdr_schemas::lineage::{LineageId, Relation, relate};
 use etcdr_schemas::report::{FileState, TimeSource};
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, Revision, SnapshotId};
+use etcdr_setup::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
+use etcdr_setup::support::skipped::SkippedData;
 use tokio::task::spawn_blocking;
 
 use super::dating::FileNameTime;
 use super::revision_cache::{FileFetchBudget, MAX_COMPARISON_TOTAL_BYTES, RevisionCache};
 use super::{ClusterFiles, Error, FetchedFile, Fetcher, FoundFile, MAX_RECENT_FILES};
-use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
-use crate::support::skipped::SkippedData;
 
 /// The maximum number of files that a name downloads or unpacks only to read their revisions.
 pub(super) const MAX_FETCHED_FILES: u64 = 32;
@@ -28,7 +28,7 @@ pub(super) const MAX_FETCHED_FILES: u64 = 32;
 const MAX_EMPTY_CLUSTER_BYTES: u64 = 4 << 20;
 
 /// Orders the files of one cluster by their data, and collects what remains in doubt.
-pub(crate) struct DataOrder<'a> {
+pub struct DataOrder<'a> {
     cache: RevisionCache<'a>,
     budget: &'a FileFetchBudget,
     /// The file for the last ordered place, if it had to be fetched.
@@ -65,7 +65,7 @@ pub(super) fn places_to_order(name: &SnapshotName) -> usize {
 impl<'a> DataOrder<'a> {
     /// Gives each of the first `places` to the file that its date puts there, or to one that is
     /// proved to have more of the same history.
-    pub(crate) async fn apply(
+    pub async fn apply(
         fetcher: Fetcher<'a>,
         files: &mut ClusterFiles,
         places: usize,

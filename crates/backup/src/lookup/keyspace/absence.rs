@@ -13,7 +13,7 @@ use crate::archive::Finder;
 impl Keyspace {
     /// Like [`Keyspace::snapshot`], but returns `None` if the snapshot's index shows that it has
     /// no selected key. `deletions` must be part of the snapshot's own history.
-    pub(crate) async fn snapshot_if_it_may_match(
+    pub async fn snapshot_if_it_may_match(
         finder: &Finder<'_>,
         manifest: &Manifest,
         selector: &Selector,

@@ -12,39 +12,41 @@ use etcdr_restore_engine::kubernetes::{Object, ObjectKey, ObjectKind, ObjectName
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::scan::{Choose, Rows, Unread};
 use etcdr_schemas::Revision;
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use tokio::task::spawn_blocking;
 
 use super::{Database, Keyspace};
 use crate::Error;
-use crate::support::at_rest::EncryptionConfig;
 
 /// Keys, each with a record that is known to delete it. An index alone cannot show that,
 /// because it has only hashes of names.
-pub(crate) type KnownDeletions = BTreeMap<Vec<u8>, RowKey>;
+pub type KnownDeletions = BTreeMap<Vec<u8>, RowKey>;
 
 /// A callback that reduces a record to what the caller keeps of it. It runs on any thread, and also
 /// for versions that turn out to be superseded.
 type Summarize<'a, T> = dyn Fn(&Record<'_>) -> T + Sync + 'a;
 
 /// The blocking reads of a [`Keyspace`].
-pub(crate) struct Reader<'k> {
+pub struct Reader<'k> {
     keyspace: &'k Keyspace,
     rows: Rows<Database>,
     unread: RefCell<Unread>,
 }
 
 /// One write of a key.
-pub(crate) struct Record<'a> {
-    pub(crate) object: Object<'a>,
+pub struct Record<'a> {
+    /// The key and its value, which is decrypted and parsed on demand.
+    pub object: Object<'a>,
     /// The value as etcd stores it.
-    pub(crate) stored: &'a [u8],
-    pub(crate) lease: i64,
+    pub stored: &'a [u8],
+    /// The ID of the attached lease, or 0 if there is none.
+    pub lease: i64,
     /// `false` for a namespace or a CRD that is read only because the selected keys may need it.
-    pub(crate) is_selected: bool,
+    pub is_selected: bool,
 }
 
 /// What a caller keeps of a [`Record`].
-pub(crate) trait Summary: Send {
+pub trait Summary: Send {
     /// Returns the memory that the summary takes beyond its own size.
     fn heap_bytes(&self) -> usize {
         0
@@ -76,16 +78,17 @@ pub struct Version<T = Vec<u8>> {
     /// etcd's version counter for the key.
     pub(super) number: i64,
     /// The size of the stored value in bytes.
-    pub(crate) value_size: u64,
+    pub value_size: u64,
 }
 
 /// The keys that a selector matches.
-pub(crate) struct Selected<T> {
+pub struct Selected<T> {
     /// The selector, with its custom kinds resolved.
-    pub(crate) selector: Selector,
-    pub(crate) keys: BTreeMap<Vec<u8>, Version<T>>,
+    pub selector: Selector,
+    /// The newest version of each key that exists.
+    pub keys: BTreeMap<Vec<u8>, Version<T>>,
     /// The individually named keys that were deleted.
-    pub(crate) deletions: KnownDeletions,
+    pub deletions: KnownDeletions,
     /// The other namespaces and CRDs, or `None` if the key index made a scan unnecessary.
     containers: Option<BTreeMap<Vec<u8>, Version<T>>>,
     /// The custom kinds by the keys of their CRDs, if the selector needs them.
@@ -105,7 +108,7 @@ struct Change<T> {
 
 impl Keyspace {
     /// Runs `work` on a blocking thread. Its reads share their caches.
-    pub(crate) async fn read<T: Send + 'static>(
+    pub async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Reader<'_>) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
@@ -136,7 +139,7 @@ impl<'k> Reader<'k> {
     /// # Errors
     /// Fails if corruption could affect the result, if the selector is ambiguous, or if the result
     /// exceeds the memory limit.
-    pub(crate) fn collect<T: Summary>(
+    pub fn collect<T: Summary>(
         &self,
         selector: &Selector,
         summarize: &Summarize<'_, T>,
@@ -178,7 +181,7 @@ impl<'k> Reader<'k> {
     ///
     /// # Errors
     /// Fails if corruption could affect one of them.
-    pub(crate) fn containers<T: Summary + Clone>(
+    pub fn containers<T: Summary + Clone>(
         &self,
         selected: &Selected<T>,
         keys: BTreeSet<Bytes>,
@@ -213,7 +216,7 @@ impl<'k> Reader<'k> {
     ///
     /// # Errors
     /// Fails if a corrupt page may have a record of a `needed` key.
-    pub(crate) fn visit<T: Send>(
+    pub fn visit<T: Send>(
         &self,
         needed: &[Selector],
         choose: &Choose<'_, T>,
@@ -223,7 +226,7 @@ impl<'k> Reader<'k> {
     }
 
     /// Like [`Self::visit`], but skips corrupt pages.
-    pub(crate) fn visit_readable<T: Send>(
+    pub fn visit_readable<T: Send>(
         &self,
         choose: &Choose<'_, T>,
         take: &mut dyn FnMut(T),
@@ -234,16 +237,17 @@ impl<'k> Reader<'k> {
     }
 
     /// Returns the records, to read single ones by their revisions.
-    pub(crate) const fn rows(&self) -> &Rows<Database> {
+    pub const fn rows(&self) -> &Rows<Database> {
         &self.rows
     }
 
-    pub(crate) fn encryption(&self) -> &'k EncryptionConfig {
+    /// Returns the configuration that decrypts the values.
+    pub fn encryption(&self) -> &'k EncryptionConfig {
         &self.keyspace.encryption
     }
 
     /// Returns the corruption that the last scan has passed.
-    pub(crate) fn unread(&self) -> Ref<'_, Unread> {
+    pub fn unread(&self) -> Ref<'_, Unread> {
         self.unread.borrow()
     }
 

@@ -3,13 +3,14 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use etcdr_platform::snapshot_files::SavedFileSearch;
 use etcdr_schemas::Revision;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::at_rest::{EncryptionConfig, KeyCheck};
 
 use super::Error;
-use crate::platform::snapshot_files::SavedFileSearch;
 use crate::save::host_files::needs;
-use crate::setup::settings::Settings;
-use crate::support::at_rest::{EncryptionConfig, KeyCheck};
+use crate::save::host_files::needs::provide_needs;
 
 /// Returns the saved configurations that decrypt the values which `known` cannot, as after a
 /// rotation of the key. `stored` has the key, the value and the revision of each.
@@ -40,7 +41,7 @@ pub async fn find_saved_encryption_configs(
     let search = SavedFileSearch { repository, cluster: &settings.config.cluster, identities };
     let scanned = Arc::clone(&values);
     let rescan = move |configs: &[_]| Ok(needs::of_values(&scanned, configs));
-    let mut configs = search.provide(needs, revision, rescan).await?.configs;
+    let mut configs = provide_needs(search, needs, revision, rescan).await?.configs;
     configs.retain(|config| {
         values.iter().any(|(key, value)| matches!(config.open(key, value), Some(Cow::Owned(_))))
     });

@@ -11,12 +11,12 @@ use etcdr_restore_engine::scan::Unread;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::report::StoredKey;
 use etcdr_schemas::{Diagnose as _, ExitCode, SnapshotId};
+use etcdr_setup::support::at_rest::EncryptionConfig;
 
 use super::Keyspace;
 use super::reader::{Reader, Record, Selected, Summary, Version};
 use crate::Error;
 use crate::archive::{Finder, HistoryQuestion, LabeledKeys};
-use crate::support::at_rest::EncryptionConfig;
 
 /// The maximum number of similar keys to suggest.
 const MAX_SUGGESTED_KEYS: usize = 5;
@@ -84,7 +84,7 @@ impl KeyMatches {
     }
 
     /// Describes a selection without its keys, which the caller keeps in another form.
-    pub(crate) fn describe<T: Summary>(
+    pub fn describe<T: Summary>(
         reader: &Reader<'_>,
         selected: &Selected<T>,
     ) -> Result<Self, Error> {

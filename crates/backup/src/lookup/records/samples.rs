@@ -16,18 +16,22 @@ const MAX_SAMPLES: usize = 32;
 
 /// One version of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeySample {
-    pub(crate) key: Vec<u8>,
-    pub(crate) created: Revision,
-    pub(crate) modified: Revision,
-    pub(crate) value_bytes: usize,
+pub struct KeySample {
+    /// The etcd key.
+    pub key: Vec<u8>,
+    /// The revision that created the key.
+    pub created: Revision,
+    /// The revision that wrote this version.
+    pub modified: Revision,
+    /// The size of the stored value.
+    pub value_bytes: usize,
     /// The CRC-32C of the value, or `None` if it was not recorded.
-    pub(crate) value_checksum: Option<u32>,
+    pub value_checksum: Option<u32>,
 }
 
 impl KeySample {
     /// Returns the sample of a record, or `None` if its key is empty or too long.
-    pub(crate) fn new(row: RowKey, record: &KeyValue<'_>, value_checksum: u32) -> Option<Self> {
+    pub fn new(row: RowKey, record: &KeyValue<'_>, value_checksum: u32) -> Option<Self> {
         (1..=MAX_KEY_BYTES).contains(&record.key.len()).then(|| Self {
             key: record.key.to_vec(),
             created: record.create_revision,
@@ -74,14 +78,14 @@ impl KeySample {
 /// A collector of the least recently modified live keys, which outlast compactions, and of the
 /// newest puts, which a rollback loses first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct KeySampler {
+pub struct KeySampler {
     oldest: BTreeMap<Vec<u8>, KeySample>,
     newest: VecDeque<KeySample>,
 }
 
 impl KeySampler {
     /// Adds the next record in revision order.
-    pub(crate) fn add(&mut self, sample: KeySample, is_deletion: bool) {
+    pub fn add(&mut self, sample: KeySample, is_deletion: bool) {
         self.oldest.remove(&sample.key);
         if is_deletion {
             return;
@@ -101,7 +105,7 @@ impl KeySampler {
     }
 
     /// Returns all samples in revision order.
-    pub(crate) fn samples(&self) -> Vec<KeySample> {
+    pub fn samples(&self) -> Vec<KeySample> {
         let mut samples: Vec<_> = self.oldest.values().chain(&self.newest).cloned().collect();
         samples.sort_by(|a, b| (a.modified, &a.key).cmp(&(b.modified, &b.key)));
         samples.dedup();
@@ -110,7 +114,7 @@ impl KeySampler {
 }
 
 /// Looks up samples in a member that has reached `revision`. A failed request adds no evidence.
-pub(crate) async fn compare_with_cluster(
+pub async fn compare_with_cluster(
     samples: &[KeySample],
     client: &Client,
     revision: Revision,
@@ -132,7 +136,7 @@ pub(crate) async fn compare_with_cluster(
 
 impl RecordSummary {
     /// Compares samples of these records with a member that has reached `revision`.
-    pub(crate) async fn compare_with_cluster(
+    pub async fn compare_with_cluster(
         &self,
         client: &Client,
         revision: Revision,

@@ -6,13 +6,13 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use etcdr_platform::collection::{FileSelection, collect};
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 use crate::Error;
-use crate::platform::collection::{FileSelection, collect};
 
 /// The number of recent snapshots to search. Older ones are ignored, so that a recovery finds every
 /// host's files quickly.

@@ -7,6 +7,9 @@ use std::fmt;
 use std::ops::ControlFlow;
 
 use etcdr_node::Client;
+use etcdr_platform::cluster_keys::{has_cluster_ca, has_service_account_key};
+use etcdr_platform::saved::regular_file_content;
+use etcdr_platform::snapshot_files::{SavedFileSearch, Searched};
 use etcdr_repository::HostFile;
 use etcdr_restore_engine::kubernetes::{
     ENCRYPTED_PREFIX, Encoding, Object, UnknownFields, encoding,
@@ -16,14 +19,11 @@ use etcdr_restore_engine::scan::Rows;
 use etcdr_schemas::escape::escape;
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::{ReadAt, Revision, Sha256Digest, SnapshotId};
+use etcdr_setup::support::at_rest::{EncryptionConfig, KeyCheck};
 use tokio::task::spawn_blocking;
 
 use super::coverage::MAX_SEARCHED_SNAPSHOTS;
 use crate::Error;
-use crate::platform::cluster_keys::{has_cluster_ca, has_service_account_key};
-use crate::platform::saved::regular_file_content;
-use crate::platform::snapshot_files::{SavedFileSearch, Searched};
-use crate::support::at_rest::{EncryptionConfig, KeyCheck};
 
 /// Every Kubernetes cluster has this namespace.
 const NAMESPACE_KEY: &[u8] = b"/registry/namespaces/kube-system";
@@ -42,16 +42,21 @@ type ScanResult = etcdr_restore_engine::Result<Vec<Need>>;
 
 /// Something that a recovery needs in addition to etcd's data.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) enum Need {
+pub enum Need {
     /// The provider and the key of encrypted values, with one of them and its etcd key.
     EncryptionKey {
+        /// The provider in the prefix of the values, such as `aescbc`.
         provider: String,
+        /// The name of the key in the encryption configuration.
         name: String,
+        /// An etcd key and its encrypted value, on which a candidate is tried.
         sample: (Vec<u8>, Vec<u8>),
+        /// The number of values that need this key.
         value_count: usize,
     },
     /// The cluster's CA. The data may have its certificate.
     ClusterCa(Option<Vec<u8>>),
+    /// The key that signs the tokens of service accounts.
     ServiceAccountKey,
 }
 
@@ -69,17 +74,17 @@ impl Need {
     }
 
     /// Returns `true` if data cannot be read without it. The key of a KMS is never in a file.
-    pub(crate) fn is_irreplaceable(&self) -> bool {
+    pub fn is_irreplaceable(&self) -> bool {
         matches!(self, Self::EncryptionKey { provider, .. } if !provider.starts_with("kms"))
     }
 
     /// Returns the number of values that cannot be read without it.
-    pub(crate) const fn value_count(&self) -> usize {
+    pub const fn value_count(&self) -> usize {
         if let Self::EncryptionKey { value_count, .. } = self { *value_count } else { 0 }
     }
 
     /// Tries only one value of an encryption key.
-    pub(crate) fn is_met_by(&self, files: &[HostFile]) -> bool {
+    pub fn is_met_by(&self, files: &[HostFile]) -> bool {
         match self {
             Self::EncryptionKey { sample: (key, value), .. } => {
                 configs_in(files).any(|config| config.open(key, value).is_some())
@@ -141,7 +146,7 @@ impl fmt::Debug for Need {
 }
 
 /// Lists `needs` in a sentence.
-pub(crate) fn describe(needs: &[Need]) -> String {
+pub fn describe(needs: &[Need]) -> String {
     needs.iter().map(Need::to_string).collect::<Vec<_>>().join(", ")
 }
 
@@ -204,7 +209,7 @@ impl NeedCollector {
 
 /// Returns the needs of the current values in a database, except the keys of the values that one of
 /// `configs` decrypts. This function blocks.
-pub(crate) fn of_database<R: ReadAt>(rows: &Rows<R>, configs: &[EncryptionConfig]) -> ScanResult {
+pub fn of_database<R: ReadAt>(rows: &Rows<R>, configs: &[EncryptionConfig]) -> ScanResult {
     let select = |row: RowKey, record: &KeyValue<'_>| {
         let is_encrypted = record.value.starts_with(ENCRYPTED_PREFIX);
         let has_need = if is_encrypted {
@@ -226,7 +231,7 @@ pub(crate) fn of_database<R: ReadAt>(rows: &Rows<R>, configs: &[EncryptionConfig
 }
 
 /// Returns the needs that a few keys of a live cluster show.
-pub(crate) async fn of_cluster(client: &Client) -> Result<Vec<Need>, etcdr_node::Error> {
+pub async fn of_cluster(client: &Client) -> Result<Vec<Need>, etcdr_node::Error> {
     let mut collector = NeedCollector::default();
     for (key, end) in [(NAMESPACE_KEY, &[][..]), (ROOT_CA_KEY, &[]), SECRETS] {
         let (key, range_end) = (key.to_vec().into(), end.to_vec().into());
@@ -240,66 +245,61 @@ pub(crate) async fn of_cluster(client: &Client) -> Result<Vec<Need>, etcdr_node:
 }
 
 /// What the host files of all hosts provide for some needs.
-pub(crate) struct Provision {
-    pub(crate) missing: Vec<Need>,
+pub struct Provision {
+    /// The needs that no saved file meets.
+    pub missing: Vec<Need>,
     /// The encryption keys that may be among the files, but that no value confirms.
-    pub(crate) unchecked: Vec<Need>,
+    pub unchecked: Vec<Need>,
     /// `false` if none of the searched snapshots has host files.
-    pub(crate) has_host_files: bool,
+    pub has_host_files: bool,
     /// The distinct configurations among the searched files.
     pub(crate) configs: Vec<EncryptionConfig>,
 }
 
-impl SavedFileSearch<'_> {
-    /// Looks for the `needs` of the data at `revision`, in snapshots from before and after it.
-    ///
-    /// Different keys can have one name, so one value proves nothing about the others. `rescan`
-    /// returns the needs that remain with some configurations, and may block.
-    pub(crate) async fn provide(
-        self,
-        needs: Vec<Need>,
-        revision: Revision,
-        rescan: impl Fn(&[EncryptionConfig]) -> ScanResult + Send + 'static,
-    ) -> Result<Provision, Error> {
-        let has_encrypted_values = needs.iter().any(Need::is_irreplaceable);
-        let ids = select_near(&self.list().await?, revision);
-        let mut found = Provision {
-            missing: needs,
-            unchecked: Vec::new(),
-            has_host_files: false,
-            configs: Vec::new(),
-        };
-        let visit = |_, files: &[HostFile]| {
-            found.add(files);
-            if found.missing.is_empty() {
-                ControlFlow::Break(())
-            } else {
-                ControlFlow::Continue(())
-            }
-        };
-        let searched = self.run(ids.clone(), visit).await?;
-        found.has_host_files = !matches!(searched, Searched::NoHostFiles);
-        if !has_encrypted_values || found.configs.is_empty() {
-            return Ok(found);
-        }
-
-        let (mut found, rescan) = found.try_every_value(rescan).await?;
-        if found.missing.is_empty() || !matches!(searched, Searched::Found(())) {
-            return Ok(found);
-        }
-
-        // The search ended early, and the other snapshots may have another key of the same name.
-        let visit = |_, files: &[HostFile]| {
-            found.add(files);
-            ControlFlow::<()>::Continue(())
-        };
-        let searched = self.run(ids, visit).await;
-        let (found, _) = found.try_every_value(rescan).await?;
-        if !found.missing.is_empty() {
-            searched?;
-        }
-        Ok(found)
+/// Looks for the `needs` of the data at `revision`, in snapshots from before and after it.
+///
+/// Different keys can have one name, so one value proves nothing about the others. `rescan`
+/// returns the needs that remain with some configurations, and may block.
+pub async fn provide_needs(
+    search: SavedFileSearch<'_>,
+    needs: Vec<Need>,
+    revision: Revision,
+    rescan: impl Fn(&[EncryptionConfig]) -> ScanResult + Send + 'static,
+) -> Result<Provision, Error> {
+    let has_encrypted_values = needs.iter().any(Need::is_irreplaceable);
+    let ids = select_near(&search.list().await?, revision);
+    let mut found = Provision {
+        missing: needs,
+        unchecked: Vec::new(),
+        has_host_files: false,
+        configs: Vec::new(),
+    };
+    let visit = |_, files: &[HostFile]| {
+        found.add(files);
+        if found.missing.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    };
+    let searched = search.run(ids.clone(), visit).await?;
+    found.has_host_files = !matches!(searched, Searched::NoHostFiles);
+    if !has_encrypted_values || found.configs.is_empty() {
+        return Ok(found);
     }
+
+    let (mut found, rescan) = found.try_every_value(rescan).await?;
+    if found.missing.is_empty() || !matches!(searched, Searched::Found(())) {
+        return Ok(found);
+    }
+
+    // The search ended early, and the other snapshots may have another key of the same name.
+    let visit = |_, files: &[HostFile]| {
+        found.add(files);
+        ControlFlow::<()>::Continue(())
+    };
+    let searched = search.run(ids, visit).await;
+    let (found, _) = found.try_every_value(rescan).await?;
+    if !found.missing.is_empty() {
+        searched?;
+    }
+    Ok(found)
 }
 
 impl Provision {

@@ -5,15 +5,15 @@
 
 use std::path::Path;
 
+use etcdr_platform::program::run_program;
 use etcdr_repository::layout::REPOSITORY;
+use etcdr_setup::support::text_file::read_text;
 
 use super::mounts::MountTable;
 use super::target::{Binding, BoundPath, Target};
 use crate::install::changes::{FileKind, PlannedFile, remove_if_present};
 use crate::install::paths::{HIDING_DROP_IN_PATH, STATE_DIR};
 use crate::install::units::{AGENT_UNIT, unit_word};
-use crate::platform::program::run_program;
-use crate::support::text_file::read_text;
 
 /// Makes the next start of the agent hide the unusable shares in `view`, and no others.
 pub(super) async fn hide_unusable_shares(

@@ -6,10 +6,9 @@
 use std::path::{Component, Path, PathBuf};
 use std::{fs, io};
 
+use etcdr_platform::mountinfo::{Mount, parse_mounts};
+use etcdr_platform::systemd::units::UnitFiles;
 use etcdr_schemas::file_watch::{self, Access};
-
-use crate::platform::mountinfo::{Mount, parse_mounts};
-use crate::platform::systemd::units::UnitFiles;
 
 /// The number of symbolic links that Linux follows in one path.
 const MAX_LINKS: usize = 40;

@@ -4,15 +4,20 @@ use std::path::Path;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::EtcdBinary;
+use etcdr_platform::host_role::{find_member, is_in_use};
 use etcdr_repository::{Repository, SnapshotName};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::UpkeepTask::{Audit, Drill, Prune};
 use etcdr_schemas::{EtcdVersion, ExitCode, NoticeKind};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::wait::Event;
+use etcdr_upkeep::doctor;
 
 use super::heartbeat::find_stale_backups;
 use super::plan::{ETCD_ADVICE, TaskPlan};
 use super::task::{CONFIG, REPOSITORY_ID, Task};
+use crate::Error;
 use crate::install::Context;
 use crate::install::changes::{FileKind, PlannedFile, read_existing};
 use crate::install::error::refusal;
@@ -20,10 +25,6 @@ use crate::install::retention::{dry_run, list_rules};
 use crate::install::store::report_checks;
 use crate::install::trusted_keys::report_distrusted;
 use crate::install::units::AGENT_UNIT;
-use crate::platform::host_role::{find_member, is_in_use};
-use crate::setup::settings::Settings;
-use crate::support::wait::Event;
-use crate::{Error, doctor};
 
 /// The directories that the sandbox of the units hides.
 const HIDDEN_DIRS: [&str; 4] = ["/home", "/root", "/tmp", "/var/tmp"];

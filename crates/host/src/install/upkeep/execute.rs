@@ -4,8 +4,13 @@ use std::fs;
 use std::path::Path;
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::reports::upkeep::UpkeepReader;
+use etcdr_platform::program::run_program;
+use etcdr_platform::systemd::units::RUNTIME_UNITS_DIR;
 use etcdr_schemas::report::{UpkeepOutcome, UpkeepTask};
 use etcdr_schemas::{NoticeKind, Subcommand, message};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::wait::Event;
 
 use super::plan::TaskPlan;
 use super::task::{CONFIG, Task, UNCONFIRMED, UPKEEP_DIR};
@@ -14,11 +19,6 @@ use crate::install::Context;
 use crate::install::changes::{Changes, Owner, remove_if_present};
 use crate::install::error::failure_with;
 use crate::install::store::keep_local_state;
-use crate::platform::program::run_program;
-use crate::platform::systemd::units::RUNTIME_UNITS_DIR;
-use crate::reports::upkeep::UpkeepReader;
-use crate::setup::settings::Settings;
-use crate::support::wait::Event;
 
 const RETRY_ADVICE: &str = "Fix the cause, and run the same command again.";
 const MAX_SHOWN_LINES: &str = "--lines=16";

@@ -4,20 +4,20 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::list::timeline::read_latest;
 use etcdr_repository::newest::SKEW;
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::UpkeepTask;
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ExitCode, Message, Notice, NoticeKind, message};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::text_file::read_text;
+use etcdr_setup::support::webhook;
 
 use super::task::{CONFIG, MAX_AGE, Task};
 use crate::Error;
 use crate::install::changes::read_existing_text;
 use crate::install::error::{during, failure_with, refusal};
-use crate::list::timeline::read_latest;
-use crate::setup::settings::Settings;
-use crate::support::text_file::read_text;
-use crate::support::webhook;
 
 /// The default of `--max-age`, which allows for one snapshot a day.
 const DEFAULT_MAX_AGE: Span = Span(Duration::from_secs(26 * 3600));

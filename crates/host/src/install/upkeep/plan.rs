@@ -8,6 +8,8 @@ use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::Config;
 use etcdr_schemas::report::UpkeepTask::{Audit, Drill, Prune};
 use etcdr_schemas::units::Span;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::yaml_edit;
 use serde_json::{Value, json};
 
 use super::Request;
@@ -19,8 +21,6 @@ use crate::install::configuration::{RETENTION, parse, path_text};
 use crate::install::error::refusal;
 use crate::install::storage::{Credentials, plan_environment, read_secret};
 use crate::install::units::{Program, UNITS, unit_word};
-use crate::setup::settings::Settings;
-use crate::support::yaml_edit;
 
 pub(super) const ETCD_ADVICE: &str = "Put an etcd binary of the cluster's version into a directory \
     such as /usr/local/bin, and pass that directory with --etcd-bin-dir.";

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
+use etcdr_platform::etcd_log::{NewerData, rejected_flag};
+use etcdr_platform::process_settings::flag_of_variable;
+use etcdr_platform::status::{Persistence, ProcessState, ServiceStatus, StartObstacle};
 use etcdr_schemas::Revision;
 
-use crate::platform::etcd_log::{NewerData, rejected_flag};
-use crate::platform::process_settings::flag_of_variable;
-use crate::platform::status::{Persistence, ProcessState, ServiceStatus, StartObstacle};
 use crate::recover::probe::facts::RecoveryFacts;
 
 /// The flags that a restore or a join sets itself.

@@ -1,12 +1,12 @@
 //! Decides whether etcd may be started on this host's data, without side effects.
 
+use etcdr_platform::etcd_log::shows_lost_entries;
+use etcdr_recovery::restore::revision::was_restored_after_revision;
 use etcdr_schemas::Revision;
 
 use super::faults::Fault;
-use crate::platform::etcd_log::shows_lost_entries;
 use crate::recover::host::local::LocalDatabase;
 use crate::recover::probe::facts::RecoveryFacts;
-use crate::restore::revision::was_restored_after_revision;
 
 /// Whether etcd may run on this host's data. Starting it could revive an old cluster next to a
 /// restored one.

@@ -1,11 +1,12 @@
 //! The steps for each problem that a restore would not fix.
 
+use etcdr_platform::file_repairs;
+use etcdr_platform::instructions::format_abbreviated_list;
+use etcdr_platform::manual::{rebuild_steps, rejoin_steps};
+use etcdr_recovery::restore::members::Peer;
 use etcdr_schemas::Subcommand;
 
 use super::Case;
-use crate::platform::file_repairs;
-use crate::platform::instructions::format_abbreviated_list;
-use crate::platform::manual::{rebuild_steps, rejoin_steps};
 use crate::recover::assessment::faults::Fault;
 use crate::recover::assessment::{
     Cause, Problem, failed_peers, peer_with_newer_data, running_former_peers,
@@ -14,7 +15,6 @@ use crate::recover::probe::backups::describe_deleted_objects;
 use crate::recover::probe::split::Split;
 use crate::recover::request::{Action, JoinOptions};
 use crate::recover::step::{Place, Step};
-use crate::restore::members::Peer;
 
 const NO_SPACE_ADVICE: &str = "etcd has reached its quota and refuses writes. No data is lost. \
     Compact the history, defragment the members and disarm the alarm:";

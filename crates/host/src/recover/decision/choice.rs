@@ -1,17 +1,17 @@
 //! The options between which the operator chooses: a source, or one side of a break.
 
+use etcdr_backup::lookup::{Ambiguity, NO_PUBLIC_KEY, Unverified};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{Revision, Subcommand};
+use etcdr_setup::support::alternative::{Alternative, PinnedPoint};
 
 use super::Case;
-use crate::lookup::{Ambiguity, NO_PUBLIC_KEY, Unverified};
 use crate::recover::plan::SourceChoiceReason;
 use crate::recover::preflight::clients::ClientImpact;
 use crate::recover::probe::split::{Holder, Side, Split};
 use crate::recover::request::{Action, LeaseChoice, Request};
 use crate::recover::step::{Place, Step};
-use crate::support::alternative::{Alternative, PinnedPoint};
 
 impl Case<'_> {
     /// Returns the reason for a choice of the source, and one command per source. Each command

@@ -1,10 +1,11 @@
 //! The commands that carry out a task, on this host and on the others.
 
+use etcdr_platform::manual::ManualRestore;
+use etcdr_recovery::restore::members::{MemberState, Peer};
 use etcdr_schemas::Subcommand;
 
 use super::Case;
 use super::relocation::{OLD_CLUSTER_RUNS, join_of_peer};
-use crate::platform::manual::ManualRestore;
 use crate::recover::assessment::Problem;
 use crate::recover::assessment::start::check_data_of_unknown_member;
 use crate::recover::host::local::WalReplay;
@@ -15,7 +16,6 @@ use crate::recover::preflight::Checks;
 use crate::recover::preflight::clients::ClientImpact;
 use crate::recover::request::{Action, JoinOptions, Request};
 use crate::recover::step::{Place, Step};
-use crate::restore::members::{MemberState, Peer};
 
 impl Case<'_> {
     /// Returns the steps that carry out a task whose checks have passed. If data cannot be

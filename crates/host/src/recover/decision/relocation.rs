@@ -1,15 +1,16 @@
 //! The steps that a move needs.
 
+use etcdr_platform::instructions::format_abbreviated_list;
+use etcdr_platform::peer_urls::has_any_peer_url;
+use etcdr_platform::relocation::MoveObstacle;
+use etcdr_recovery::restore::members::MemberState;
+
 use super::Case;
-use crate::platform::instructions::format_abbreviated_list;
-use crate::platform::peer_urls::has_any_peer_url;
-use crate::platform::relocation::MoveObstacle;
 use crate::recover::host::relocation::{MoveRecord, Proposal};
 use crate::recover::plan::stages::describe_removal;
 use crate::recover::probe::rehearsal::{can_rehearse, has_production_address};
 use crate::recover::request::{Action, Request};
 use crate::recover::step::{Place, Step};
-use crate::restore::members::MemberState;
 
 /// The finding and the choice that precede any step that stops a running cluster.
 pub(crate) const OLD_CLUSTER_RUNS: &str = "The change archive is still advancing, so the old \

@@ -2,16 +2,17 @@
 
 use std::path::Path;
 
+use etcdr_platform::etcd_log::NewerData;
+use etcdr_platform::instructions::quote_paths;
+use etcdr_platform::status::{Removal, ServiceCommands, search_command};
+use etcdr_recovery::restore::members::MemberState;
+
 use super::Case;
-use crate::platform::etcd_log::NewerData;
-use crate::platform::instructions::quote_paths;
-use crate::platform::status::{Removal, ServiceCommands, search_command};
 use crate::recover::assessment::Cause;
 use crate::recover::assessment::faults::Fault;
 use crate::recover::assessment::start::StartCheck;
 use crate::recover::request::Action;
 use crate::recover::step::{Place, Step};
-use crate::restore::members::MemberState;
 
 const UNVERIFIED_CONDITION: &str = "etcdr cannot compare this member with the backups. Continue \
     only if the cluster has not been restored on another host, because the old cluster must not \

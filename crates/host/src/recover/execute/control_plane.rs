@@ -1,9 +1,10 @@
 //! Hands a recovered member back to its platform.
 
+use etcdr_platform::control::Recovered;
+use etcdr_platform::member::LocalMember;
+
 use super::RecoveryRun;
 use crate::Error;
-use crate::platform::control::Recovered;
-use crate::platform::member::LocalMember;
 use crate::recover::outcomes::Done;
 
 impl RecoveryRun<'_> {

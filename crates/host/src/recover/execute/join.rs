@@ -1,26 +1,28 @@
 //! Replaces this host's member with a new member of a serving cluster.
 //!
-//! [`crate::platform::join`] decides each membership change, as it does for the supervisor.
+//! [`etcdr_platform::join`] decides each membership change, as it does for the supervisor.
 //! Every step is derived from the current member list, so an interrupted join is safe to repeat.
 
 use async_trait::async_trait;
 use etcdr_node::{Client, ConnectOptions};
+use etcdr_platform::Error as PlatformError;
+use etcdr_platform::aside::move_aside;
+use etcdr_platform::control::{Admission, Learner};
+use etcdr_platform::join::{Obstacle, Step};
+use etcdr_platform::layout::host_file_error;
+use etcdr_platform::member::LocalMember;
 use etcdr_restore_engine::durable::create_dirs;
 use etcdr_restore_engine::restore::wal_ids;
 use etcdr_restore_engine::{outfile, wal};
 use etcdr_schemas::{ClusterId, MemberId};
+use etcdr_setup::Clock;
+use etcdr_setup::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
 
-use crate::platform::aside::move_aside;
-use crate::platform::control::{Admission, Learner};
-use crate::platform::join::{Obstacle, Step};
-use crate::platform::layout::host_file_error;
-use crate::platform::member::LocalMember;
+use crate::Error;
 use crate::recover::preflight::admission::{
     LEARNER_CATCH_UP_TIMEOUT, cannot_join_error, query_membership, wait_out_obstacle,
 };
 use crate::recover::preflight::lost_members::find_members_to_remove;
-use crate::support::wait::{EventCallback, POD_START_STOP_TIMEOUT, PollTimer};
-use crate::{Clock, Error};
 
 /// The process of joining this host to the cluster at `cluster_url`.
 pub(crate) struct ClusterJoin<'a> {
@@ -47,7 +49,7 @@ enum JoinProgress {
 
 #[async_trait]
 impl Admission for ClusterJoin<'_> {
-    async fn add_and_promote(&self, learner: &dyn Learner) -> Result<(), Error> {
+    async fn add_and_promote(&self, learner: &dyn Learner) -> Result<(), PlatformError> {
         let mut wait = PollTimer::start(self.on_event);
         // The timeout restarts while the learner is catching up or is queued behind another
         // learner.
@@ -79,7 +81,7 @@ impl Admission for ClusterJoin<'_> {
         }
     }
 
-    async fn wait_for_voter(&self) -> Result<(), Error> {
+    async fn wait_for_voter(&self) -> Result<(), PlatformError> {
         let Self { host, cluster_id, .. } = *self;
         let mut wait = PollTimer::start(self.on_event);
         let mut stalled_since = wait.elapsed();
@@ -127,7 +129,7 @@ impl ClusterJoin<'_> {
             wait_out_obstacle(&mut wait, POD_START_STOP_TIMEOUT, self.cluster_url, &obstacle)
                 .await?;
         }
-        self.move_data_aside()
+        Ok(self.move_data_aside()?)
     }
 
     /// Removes the `removable` members that block the join, and returns their number.
@@ -178,7 +180,7 @@ impl ClusterJoin<'_> {
             self.host.platform.prepare_directories().await?;
             create_dirs(&wal_dir, 0o700).map_err(host_file_error(&wal_dir))?;
             outfile::replace(&wal_dir.join(wal::SEGMENT_NAME), &wal::empty_segment(ids.0, ids.1))
-                .map_err(Error::HostWrite)?;
+                .map_err(PlatformError::HostWrite)?;
         }
         self.host.platform.prepare_directories().await?;
         Ok(ids.1)
@@ -215,7 +217,7 @@ impl ClusterJoin<'_> {
         others.carry_out(&others.next(&own_member)?, &own_member).await
     }
 
-    fn move_data_aside(&self) -> Result<(), Error> {
+    fn move_data_aside(&self) -> Result<(), PlatformError> {
         let LocalMember { data_dir, wal_dir, .. } = self.host;
         let reason = "the member joined a cluster, which gives it its data";
         move_aside(data_dir, wal_dir.as_deref(), reason, None, (self.clock)())
@@ -228,7 +230,7 @@ impl ClusterJoin<'_> {
     async fn run_next_step(
         &self,
         learner: &dyn Learner,
-    ) -> Result<Result<JoinProgress, Obstacle>, Error> {
+    ) -> Result<Result<JoinProgress, Obstacle>, PlatformError> {
         let (others, own_member) =
             match query_membership(&self.connect_options(), self.host, self.cluster_id).await {
                 Ok(reply) => reply,

@@ -4,18 +4,20 @@ use std::fs;
 use std::time::Duration;
 
 use etcdr_node::Client;
+use etcdr_platform::layout::DATABASE;
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::{Error as PlatformError, agent_config};
+use etcdr_recovery::restore::OpenedSource;
+use etcdr_recovery::restore::members::is_same_host;
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::manifest::Member;
+use etcdr_setup::support::wait::PollTimer;
 
 use super::new_journal::journal_origin_for_database;
 use super::restore::restore_in_place;
 use super::save::{Unsaved, save_snapshot};
 use super::{RecoveryRun, hand_over};
 use crate::Error;
-use crate::error::recover::RecoverError;
-use crate::platform::agent_config;
-use crate::platform::layout::DATABASE;
-use crate::platform::member::LocalMember;
 use crate::recover::confirm;
 use crate::recover::decision::join_of_peer;
 use crate::recover::host::journal::{Journal, Origin, RecoveryPhase, receipt_in};
@@ -24,9 +26,6 @@ use crate::recover::outcomes::{Done, FollowUp};
 use crate::recover::plan::stages::{JournaledStage, Kind};
 use crate::recover::probe::replay;
 use crate::recover::request::Action;
-use crate::restore::OpenedSource;
-use crate::restore::members::is_same_host;
-use crate::support::wait::PollTimer;
 
 /// The maximum time to wait for the agent's pod to start after the API server is ready.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(45);
@@ -132,7 +131,7 @@ impl RecoveryRun<'_> {
         }
         let Some(receipt) = self.receipt.take() else {
             let reason = "the receipt of the restore is missing".to_owned();
-            return Err(RecoverError::Unconfirmed(reason).into());
+            return Err(Error::Platform(PlatformError::Unconfirmed(reason)));
         };
 
         host.platform.start_restored().await?;
@@ -140,7 +139,7 @@ impl RecoveryRun<'_> {
             Ok(client) => client,
             Err(reason) => {
                 if !confirm::is_restored_member(host, &receipt).await {
-                    return Err(RecoverError::LoginRejected(reason).into());
+                    return Err(PlatformError::LoginRejected(reason).into());
                 }
                 self.host_control.complete_phase(journal, RecoveryPhase::Confirmed)?;
                 let started = Done::with("Started etcd, and confirmed its member ID and revision");

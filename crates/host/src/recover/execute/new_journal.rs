@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
+use etcdr_platform::layout::DATABASE;
+use etcdr_platform::member::LocalMember;
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::Revision;
 
 use super::RecoveryRun;
 use crate::Error;
 use crate::error::recover::RecoverError;
-use crate::platform::layout::DATABASE;
-use crate::platform::member::LocalMember;
 use crate::recover::host::journal::{Journal, Origin};
 use crate::recover::host::local::revision_of;
 use crate::recover::host::relocation::MoveRecord;

@@ -1,13 +1,13 @@
 //! The end of a rehearsal, and its removal.
 
+use etcdr_platform::aside::move_aside;
+use etcdr_platform::instructions::quote_paths;
+use etcdr_platform::layout::host_file_error;
+use etcdr_platform::member::LocalMember;
 use etcdr_schemas::message::quote;
 
 use super::RecoveryRun;
 use crate::Error;
-use crate::platform::aside::move_aside;
-use crate::platform::instructions::quote_paths;
-use crate::platform::layout::host_file_error;
-use crate::platform::member::LocalMember;
 use crate::recover::host::journal::{Journal, RecoveryPhase};
 use crate::recover::outcomes::{Done, FollowUp};
 use crate::recover::step::Step;

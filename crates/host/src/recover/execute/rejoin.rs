@@ -1,14 +1,15 @@
 //! Runs the stages of a join.
 
+use etcdr_platform::error::unconfirmed_recovery_error;
+use etcdr_platform::layout::DATABASE;
+use etcdr_platform::member::LocalMember;
 use etcdr_schemas::Revision;
 use etcdr_schemas::plural::counted;
+use etcdr_setup::support::wait::Event;
 
 use super::RecoveryRun;
 use super::join::ClusterJoin;
 use crate::Error;
-use crate::error::recover::unconfirmed_recovery_error;
-use crate::platform::layout::DATABASE;
-use crate::platform::member::LocalMember;
 use crate::recover::confirm;
 use crate::recover::host::journal::{Journal, Origin, RecoveryPhase};
 use crate::recover::host::local::{LocalDatabase, WalReplayState, revision_of};
@@ -20,7 +21,6 @@ use crate::recover::preflight::admission::identify_cluster;
 use crate::recover::preflight::server_token::token_of_cluster;
 use crate::recover::probe::replay;
 use crate::recover::request::{Action, JoinOptions};
-use crate::support::wait::Event;
 
 impl RecoveryRun<'_> {
     /// Waits for the expected cluster, and removes the lost members that block the join.

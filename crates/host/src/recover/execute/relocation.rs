@@ -4,31 +4,31 @@ use std::fs;
 
 use chrono::{DateTime, Utc};
 use etcdr_node::{Client, ConnectOptions};
+use etcdr_platform::detect::detect;
+use etcdr_platform::error::unconfirmed_recovery_error;
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::readdress::{
+    AddressChange, contains_address, first_address, replace_addresses,
+};
+use etcdr_platform::relocation::{
+    FILES_WITH_ADDRESS, MoveChecklist, Moved, overlay, text_of, with_text,
+};
+use etcdr_platform::saved::HostView;
+use etcdr_platform::swap::FileSwap;
+use etcdr_platform::{agent_config, collection};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::{ClusterId, Revision};
+use etcdr_setup::support::wait::PollTimer;
 
 use super::RecoveryRun;
 use crate::Error;
-use crate::error::recover::{RecoverError, unconfirmed_recovery_error};
-use crate::platform::agent_config;
-use crate::platform::collection;
-use crate::platform::detect::detect;
-use crate::platform::member::LocalMember;
-use crate::platform::readdress::{
-    AddressChange, contains_address, first_address, replace_addresses,
-};
-use crate::platform::relocation::{
-    FILES_WITH_ADDRESS, MoveChecklist, Moved, overlay, text_of, with_text,
-};
-use crate::platform::saved::HostView;
-use crate::platform::swap::FileSwap;
+use crate::error::recover::RecoverError;
 use crate::recover::confirm;
 use crate::recover::host::journal::{Journal, RecoveryPhase};
 use crate::recover::host::relocation::{MoveRecord, Relocation};
 use crate::recover::outcomes::{Done, FollowUp};
 use crate::recover::probe::{connect_options, member_search};
 use crate::recover::step::Step;
-use crate::support::wait::PollTimer;
 
 impl RecoveryRun<'_> {
     /// Issues the certificates, and stores both versions of every file, before anything is stopped.
@@ -293,7 +293,7 @@ async fn update_peer_urls(
     confirm::check_cluster_identity(&client, cluster_id, Revision(0)).await?;
     let members = client.member_list(true).await?;
     let Some(member) = members.iter().find(|member| member.name == name) else {
-        return Err(unconfirmed_recovery_error(format!("the cluster does not list {name}")));
+        return Err(unconfirmed_recovery_error(format!("the cluster does not list {name}")).into());
     };
     if member.peer_urls != peer_urls {
         client.membership().update_peer_urls(member.id, peer_urls.to_vec()).await?;

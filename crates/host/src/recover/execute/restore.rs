@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use etcdr_backup::archive::BuiltPoint;
+use etcdr_backup::lookup::{BuildOptions, Choice, Purpose, Reference};
+use etcdr_platform::member::LocalMember;
+use etcdr_recovery::restore;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::outfile;
 use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, RestoreOptions, Selection};
@@ -9,14 +13,11 @@ use etcdr_restore_engine::restore::{receipt_paths, receipt_text};
 use etcdr_schemas::report::{History, RestoreReceipt};
 use etcdr_schemas::{HasNotices as _, NoticeKind};
 
-use crate::archive::BuiltPoint;
+use crate::Error;
 use crate::error::recover::RecoverError;
-use crate::lookup::{BuildOptions, Choice, Purpose, Reference};
-use crate::platform::member::LocalMember;
 use crate::recover::context::Context;
 use crate::recover::host::journal::{Journal, Origin};
 use crate::recover::preflight::source::RESTORED_HISTORY;
-use crate::{Error, restore};
 
 /// The longest TTL that etcd grants. Every lease has expired after this time.
 const MAX_LEASE_TTL: chrono::TimeDelta = chrono::TimeDelta::seconds(9_000_000_000);

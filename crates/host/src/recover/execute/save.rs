@@ -3,19 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use etcdr_backup::save::ancestor::REHEARSAL_GUIDE;
+use etcdr_backup::save::{self, AlwaysCommit, SaveOutcome, SaveRequest};
 use etcdr_node::ConnectOptions;
+use etcdr_platform::Error as PlatformError;
 use etcdr_schemas::{NoProgress, Notice, NoticeKind, Progress};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::wait::PollTimer;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_setup::{Error as SetupError, trust};
 
 use crate::Error;
 use crate::recover::context::{AgentFailure, Context};
 use crate::recover::copies::find_living_ancestor;
 use crate::recover::probe::facts::RecoveryFacts;
-use crate::save::ancestor::REHEARSAL_GUIDE;
-use crate::save::{self, AlwaysCommit, SaveOutcome, SaveRequest};
-use crate::setup::settings::Settings;
-use crate::setup::trust;
-use crate::setup::trust::memory::Memory;
-use crate::support::wait::PollTimer;
 
 /// The reason why a recovery has saved no snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +45,10 @@ pub(crate) async fn save_snapshot(
     match Box::pin(find_living_ancestor(context, connect)).await {
         Ok(Some(found)) => return Err(Unsaved::NameInUse(found.to_string())),
         // This save would count as an operator's, and take over the name. An agent checks again.
-        Err(error @ (Error::Repository(_) | Error::HostFile { .. })) => {
+        Err(
+            error @ (Error::Setup(SetupError::Repository(_))
+            | Error::Platform(PlatformError::HostFile { .. })),
+        ) => {
             return Err(Unsaved::Failed(error.to_string()));
         }
         Ok(None) | Err(_) => {}

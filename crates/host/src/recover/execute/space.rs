@@ -4,20 +4,20 @@
 use std::time::Duration;
 
 use chrono::TimeDelta;
+use etcdr_backup::archive::Finder;
 use etcdr_node::{Client, ConnectOptions};
+use etcdr_platform::steps::StepRecorder;
 use etcdr_repository::Identities;
 use etcdr_schemas::units::format_bytes;
 use etcdr_schemas::{NoticeKind, Revision};
+use etcdr_setup::support::wait::PollTimer;
+use etcdr_upkeep::maintenance::reclaim::{self, Outcome};
 
 use super::save::save_snapshot;
 use crate::Error;
-use crate::archive::Finder;
 use crate::error::recover::RecoverError;
-use crate::maintenance::reclaim::{self, Outcome};
-use crate::platform::steps::StepRecorder;
 use crate::recover::context::Context;
 use crate::recover::probe::facts::RecoveryFacts;
-use crate::support::wait::PollTimer;
 
 /// The maximum time to wait for the change archive to store the current revision.
 const ARCHIVE_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);

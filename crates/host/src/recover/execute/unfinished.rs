@@ -1,13 +1,13 @@
 //! Explains the state of the host after a recovery that failed or was interrupted.
 
 use etcdr_schemas::plural::counted;
+use etcdr_setup::support::wait::Event;
 
 use crate::recover::context::Context;
 use crate::recover::host::host_control::Recovery;
 use crate::recover::host::journal::RecoveryPhase;
 use crate::recover::probe::facts::RecoveryFacts;
 use crate::recover::request::{Action, Request};
-use crate::support::wait::Event;
 
 /// A guard that reports what is stopped, and how to continue, unless the recovery finishes. A
 /// signal drops the recovery's future, so no error path would see it.

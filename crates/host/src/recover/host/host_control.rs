@@ -5,16 +5,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use etcdr_platform::Error as PlatformError;
+use etcdr_platform::detect::default_layout;
+use etcdr_platform::layout::{HostLayout, host_file_error};
+use etcdr_platform::member::LocalMember;
 use etcdr_repository::HostFile;
 use etcdr_restore_engine::{durable, outfile};
+use etcdr_setup::state;
+use etcdr_setup::support::wait::PollTimer;
 
 use super::journal::{Journal, RecoveryPhase};
 use crate::Error;
-use crate::platform::detect::default_layout;
-use crate::platform::layout::{HostLayout, host_file_error};
-use crate::platform::member::LocalMember;
-use crate::setup::state;
-use crate::support::wait::PollTimer;
 
 /// The maximum time to wait for the recovery lock. A run that was just killed releases the lock
 /// within this time.
@@ -42,7 +43,7 @@ impl Recovery {
     /// Returns an error if the journal cannot be read.
     pub(crate) fn journal(&self) -> Result<Option<Journal>, Error> {
         let path = self.layout.journal_dir.join("journal.json");
-        state::read_json(&path).map_err(host_file_error(&path))
+        Ok(state::read_json(&path).map_err(host_file_error(&path))?)
     }
 
     /// Writes the journal, replacing the previous one.
@@ -51,15 +52,15 @@ impl Recovery {
     /// Returns an error if the journal cannot be written.
     pub(crate) fn write_journal(&self, journal: &Journal) -> Result<(), Error> {
         let path = self.layout.journal_dir.join("journal.json");
-        state::write_json(&path, journal).map_err(host_file_error(&path))
+        Ok(state::write_json(&path, journal).map_err(host_file_error(&path))?)
     }
 
     /// Acquires the lock that excludes other recoveries on this host. The lock is held until the
     /// returned file is closed.
     ///
     /// # Errors
-    /// Returns [`Error::RecoveryRuns`] if another recovery holds the lock, and [`Error::HostFile`]
-    /// if the lock file cannot be created or locked.
+    /// Returns [`Error::RecoveryRuns`] if another recovery holds the lock, and
+    /// [`etcdr_platform::Error::HostFile`] if the lock file cannot be created or locked.
     pub(crate) async fn lock(&self) -> Result<File, Error> {
         let path = self.layout.journal_dir.join("lock");
         let lock = self.create_lock_file(&path).map_err(host_file_error(&path))?;
@@ -68,7 +69,7 @@ impl Recovery {
         loop {
             match lock.try_lock() {
                 Ok(()) => return Ok(lock),
-                Err(TryLockError::Error(error)) => return Err(host_file_error(&path)(error)),
+                Err(TryLockError::Error(error)) => return Err(host_file_error(&path)(error).into()),
                 Err(TryLockError::WouldBlock) => {}
             }
             if !wait.sleep_before_retry(RECOVERY_LOCK_TIMEOUT, "the lock").await {
@@ -89,22 +90,25 @@ impl Recovery {
     /// written.
     ///
     /// # Errors
-    /// Returns [`Error::HostFile`] or [`Error::HostWrite`] if a file cannot be written.
+    /// Returns [`etcdr_platform::Error::HostFile`] or [`etcdr_platform::Error::HostWrite`] if a
+    /// file cannot be written.
     pub(crate) fn restore_missing_files(&self, files: &[HostFile]) -> Result<usize, Error> {
-        self.layout.restore_missing_files(files)
+        Ok(self.layout.restore_missing_files(files)?)
     }
 
     /// Copies a database of the stopped host into the journal's directory, and returns the path of
     /// the copy.
     ///
     /// # Errors
-    /// Returns [`Error::HostFile`] or [`Error::HostWrite`] if the copy fails.
+    /// Returns [`etcdr_platform::Error::HostFile`] or [`etcdr_platform::Error::HostWrite`] if the
+    /// copy fails.
     pub(crate) fn copy_database(&self, database: &Path) -> Result<PathBuf, Error> {
         let target = self.copied_database();
-        let mut output = outfile::OutFile::in_place_of(&target).map_err(Error::HostWrite)?;
+        let mut output =
+            outfile::OutFile::in_place_of(&target).map_err(PlatformError::HostWrite)?;
         let mut input = File::open(database).map_err(host_file_error(database))?;
         io::copy(&mut input, &mut output).map_err(host_file_error(database))?;
-        output.commit().map_err(Error::HostWrite)?;
+        output.commit().map_err(PlatformError::HostWrite)?;
         Ok(target)
     }
 

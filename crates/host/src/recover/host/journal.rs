@@ -4,18 +4,18 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
+use etcdr_platform::layout::DATABASE;
 use etcdr_restore_engine::restore::receipt_paths;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::report::{Report, RestoreReceipt};
 use etcdr_schemas::{ClusterId, Revision};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::state;
 use serde::{Deserialize, Serialize};
 
 use super::local::{WalReplay, database_in, databases};
 use super::relocation::MoveRecord;
-use crate::platform::layout::DATABASE;
 use crate::recover::request::JoinOptions;
-use crate::setup::settings::Settings;
-use crate::setup::state;
 
 /// The persistent record of a recovery's inputs and progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

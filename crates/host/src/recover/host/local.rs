@@ -6,6 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
+use etcdr_backup::lookup::keyspace::{Keyspace, Values};
+use etcdr_backup::lookup::records::RecordSummary;
+use etcdr_platform::layout::{DATABASE, HostLayout, list_paths_with_prefix};
+use etcdr_platform::server_commands::describe_version;
+use etcdr_recovery::restore::members::{KUBE_SYSTEM_KEY, object_uid};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::check::structure::{is_damage_beyond_freelist, structure};
 use etcdr_restore_engine::kubernetes::Selector;
@@ -17,17 +22,10 @@ use etcdr_restore_engine::wal::{self};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::report::{SalvageBase, Severity};
 use etcdr_schemas::{ClusterId, MemberId, NoProgress, RaftIndex, Revision, SnapshotId, Term};
+use etcdr_setup::support::file_stamp::FileStamp;
+use etcdr_setup::support::skipped::SkippedData;
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
-
-use crate::lookup::keyspace::{Keyspace, Values};
-use crate::lookup::records::RecordSummary;
-use crate::platform::layout::DATABASE;
-use crate::platform::layout::{HostLayout, list_paths_with_prefix};
-use crate::platform::server_commands::describe_version;
-use crate::restore::members::{KUBE_SYSTEM_KEY, object_uid};
-use crate::support::file_stamp::FileStamp;
-use crate::support::skipped::SkippedData;
 
 /// The maximum number of database copies to list. Each listed copy is read in full.
 const MAX_DATABASE_COPIES: usize = 8;

@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
+use etcdr_platform::readdress::{AddressChange, first_address, replace_addresses};
+use etcdr_platform::relocation::FileChanges;
 use etcdr_schemas::ClusterId;
 use etcdr_schemas::manifest::Member;
 use serde::{Deserialize, Serialize};
-
-use crate::platform::readdress::{AddressChange, first_address, replace_addresses};
-use crate::platform::relocation::FileChanges;
 
 /// The part of a journal that describes a move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

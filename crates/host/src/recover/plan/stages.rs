@@ -1,7 +1,8 @@
 //! Lists the stages of a task. `--dry-run` describes this list, and `--yes` runs it.
 
+use etcdr_platform::member::LocalMember;
+
 use super::{RecoveryPlan, RecoveryTask, RestoreSource};
-use crate::platform::member::LocalMember;
 use crate::recover::host::journal::{Journal, Origin, RecoveryPhase};
 use crate::recover::host::relocation::{MoveRecord, Relocation};
 use crate::recover::probe::facts::RecoveryFacts;

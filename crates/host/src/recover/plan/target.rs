@@ -2,17 +2,19 @@
 
 use std::path::PathBuf;
 
+use etcdr_platform::Error as PlatformError;
+use etcdr_platform::member::LocalMember;
+use etcdr_recovery::restore::members::MemberStatus;
+use etcdr_recovery::restore::revision::was_restored_after_revision;
 use etcdr_restore_engine::plan::DEFAULT_BUMP_MARGIN;
 use etcdr_schemas::address::is_loopback_url;
 use etcdr_schemas::{ClusterId, Revision};
+use etcdr_setup::support::peer_addresses::{Overlap, PeerAddresses};
 
+use crate::Error;
 use crate::error::recover::RecoverError;
-use crate::platform::member::LocalMember;
 use crate::recover::probe::facts::RecoveryFacts;
 use crate::recover::request::JoinOptions;
-use crate::restore::members::MemberStatus;
-use crate::restore::revision::was_restored_after_revision;
-use crate::support::peer_addresses::{Overlap, PeerAddresses};
 
 /// The peer URL of an etcd without settings.
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
@@ -89,17 +91,17 @@ impl ExpectedCluster {
     }
 
     /// Checks what does not depend on the state of the cluster at `url`.
-    pub(crate) fn check_request(&self, host: &LocalMember, url: &str) -> Result<(), RecoverError> {
+    pub(crate) fn check_request(&self, host: &LocalMember, url: &str) -> Result<(), Error> {
         if host.client_url == url {
             let reason = "that URL belongs to this host's own member".to_owned();
-            return Err(RecoverError::CannotJoin { url: url.to_owned(), reason });
+            return Err(PlatformError::CannotJoin { url: url.to_owned(), reason }.into());
         }
         // The cluster would keep a learner that it cannot reach, and admit no other member.
         if host.peer_urls == DEFAULT_PEER_URL && !is_loopback_url(url) {
-            return Err(RecoverError::NoPeerUrl);
+            return Err(RecoverError::NoPeerUrl.into());
         }
         self.check_no_newer_local_writes(self.join_options.seed_revision)
-            .map_err(|rejection| self.rejection_error(rejection, url))
+            .map_err(|rejection| self.rejection_error(rejection, url).into())
     }
 
     /// Converts the rejection of the cluster at `url` into an error.

@@ -1,12 +1,13 @@
 //! Finds the reasons to refuse a task that the facts already show, without side effects.
 
+use etcdr_platform::health::MIN_FREE_BYTES;
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::relocation::MoveObstacle;
+
 use super::RecoveryTask;
 use super::target::ExpectedCluster;
 use crate::Error;
 use crate::error::recover::RecoverError;
-use crate::platform::health::MIN_FREE_BYTES;
-use crate::platform::member::LocalMember;
-use crate::platform::relocation::MoveObstacle;
 use crate::recover::assessment::faults::{Fault, find_blockers};
 use crate::recover::probe::facts::RecoveryFacts;
 use crate::recover::request::{JoinOptions, Request};
@@ -126,7 +127,7 @@ fn check_join(
     facts: &RecoveryFacts,
     host: &LocalMember,
     (url, options): (&str, JoinOptions),
-) -> Result<(), RecoverError> {
+) -> Result<(), Error> {
     let expectation = ExpectedCluster::new(facts, options, request.force);
     expectation.check_request(host, url)?;
 
@@ -135,7 +136,7 @@ fn check_join(
         && let Some(status) = peer.state.status_if_serving()
         && let Err(rejection) = expectation.check_cluster(status, None)
     {
-        return Err(expectation.rejection_error(rejection, url));
+        return Err(expectation.rejection_error(rejection, url).into());
     }
     Ok(())
 }

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use etcdr_node::{Client, ConnectOptions};
+use etcdr_platform::Error as PlatformError;
+use etcdr_platform::join::{Obstacle, OtherMembers, RejoiningMember};
+use etcdr_platform::member::LocalMember;
+use etcdr_recovery::restore::members::{self, MemberState, MemberStatus};
 use etcdr_schemas::{ClusterId, Revision};
+use etcdr_setup::support::wait::{EventCallback, PollTimer};
 
 use crate::Error;
-use crate::error::recover::RecoverError;
-use crate::platform::join::{Obstacle, OtherMembers, RejoiningMember};
-use crate::platform::member::LocalMember;
 use crate::recover::plan::target::{ExpectedCluster, JoinRejection};
-use crate::restore::members::{self, MemberState, MemberStatus};
-use crate::support::wait::{EventCallback, PollTimer};
 
 /// The maximum time that `--wait` waits for the restored cluster to appear.
 const RESTORED_CLUSTER_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
@@ -87,19 +87,19 @@ pub(crate) async fn identify_cluster(
             MemberState::Unqueryable(reason)
                 if !may_accept_login_later && rejects_login(connect).await =>
             {
-                return Err(RecoverError::LoginRejected(reason).into());
+                return Err(PlatformError::LoginRejected(reason).into());
             }
             state => {
                 let reason = format!("the member at that URL {}", state.describe());
                 if !state.is_running() && !is_waiting {
-                    return Err(cannot_join_error(url, reason));
+                    return Err(cannot_join_error(url, reason).into());
                 }
                 reason
             }
         };
 
         if !wait.sleep_before_retry(timeout, &format!("{cluster} at {url}: {reason}")).await {
-            return Err(cannot_join_error(url, reason));
+            return Err(cannot_join_error(url, reason).into());
         }
     }
 }
@@ -148,11 +148,11 @@ pub(crate) async fn wait_out_obstacle(
     timeout: Duration,
     url: &str,
     obstacle: &Obstacle,
-) -> Result<(), Error> {
+) -> Result<(), PlatformError> {
     let (timeout, waiting_for) = match obstacle {
         // Unlike a supervisor, a recovery does not read its login again.
         Obstacle::Unauthorized(reason) => {
-            return Err(RecoverError::LoginRejected(reason.clone()).into());
+            return Err(PlatformError::LoginRejected(reason.clone()));
         }
         Obstacle::AnotherLearner(id) => (
             LEARNER_CATCH_UP_TIMEOUT,
@@ -167,6 +167,6 @@ pub(crate) async fn wait_out_obstacle(
     Err(cannot_join_error(url, obstacle.to_string()))
 }
 
-pub(crate) fn cannot_join_error(url: &str, reason: impl Into<String>) -> Error {
-    RecoverError::CannotJoin { url: url.to_owned(), reason: reason.into() }.into()
+pub(crate) fn cannot_join_error(url: &str, reason: impl Into<String>) -> PlatformError {
+    PlatformError::CannotJoin { url: url.to_owned(), reason: reason.into() }
 }

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use etcdr_backup::lookup::keyspace::Keyspace;
+use etcdr_recovery::restore::members::MemberState;
 use etcdr_restore_engine::check::v2_store::v2_keys_warning;
 use etcdr_restore_engine::kubernetes::{decompress, is_api_server_record};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
@@ -11,11 +13,9 @@ use etcdr_schemas::message::quote;
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::lookup::keyspace::Keyspace;
 use crate::recover::plan::RestoreSource;
 use crate::recover::probe::facts::RecoveryFacts;
 use crate::recover::request::{LeaseChoice, Request};
-use crate::restore::members::MemberState;
 
 /// The maximum number of leased keys that are counted.
 const MAX_LEASED_KEYS: usize = 100_000;

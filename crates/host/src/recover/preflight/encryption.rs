@@ -2,21 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use etcdr_backup::lookup::keyspace::Keyspace;
+use etcdr_backup::save::host_files::needs::{self, Need, provide_needs};
+use etcdr_platform::layout::host_file_error;
+use etcdr_platform::snapshot_files::SavedFileSearch;
 use etcdr_restore_engine::kubernetes::{ENCRYPTED_PREFIX, Encoding, encoding};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::scan::Unread;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::{Notice, NoticeKind, Revision};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::at_rest::{EncryptionConfig, KeyCheck};
 use tokio::task::spawn_blocking;
 
 use crate::Error;
-use crate::lookup::keyspace::Keyspace;
-use crate::platform::layout::host_file_error;
-use crate::platform::snapshot_files::SavedFileSearch;
 use crate::recover::probe::facts::RecoveryFacts;
-use crate::save::host_files::needs::{self, Need};
-use crate::setup::settings::Settings;
-use crate::support::at_rest::{EncryptionConfig, KeyCheck};
 
 /// The maximum number of undecryptable objects that are kept in memory.
 const MAX_UNDECRYPTABLE_OBJECTS: usize = 200_000;
@@ -37,7 +37,7 @@ pub(crate) fn load_encryption_config(facts: &RecoveryFacts) -> Result<Encryption
     } else {
         EncryptionConfig::read(path)
     };
-    config.map_err(host_file_error(path))
+    Ok(config.map_err(host_file_error(path))?)
 }
 
 /// Returns a note if the backups lack a key that API servers on other hosts need for `keys`.
@@ -55,7 +55,7 @@ pub(crate) async fn unsaved_keys_note(
         let repository = &settings.open().await?;
         let identities = &settings.identities()?;
         let search = SavedFileSearch { repository, cluster: &settings.config.cluster, identities };
-        needs = search.provide(needs, revision, scan).await?.missing;
+        needs = provide_needs(search, needs, revision, scan).await?.missing;
     }
     if needs.is_empty() {
         return Ok(None);

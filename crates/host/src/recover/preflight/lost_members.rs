@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use etcdr_node::ConnectOptions;
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::peer_urls::has_any_peer_url;
+use etcdr_recovery::restore::members::query_member_state;
 use etcdr_schemas::MemberId;
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::message::quote;
+use etcdr_setup::support::wait::{EventCallback, PollTimer};
 
 use super::admission::{cannot_join_error, query_membership};
 use crate::Error;
-use crate::platform::member::LocalMember;
-use crate::platform::peer_urls::has_any_peer_url;
-use crate::restore::members::query_member_state;
-use crate::support::wait::{EventCallback, PollTimer};
 
 /// The time within which a leader notices that a member has gone, or has come back.
 const CONNECTION_CHANGE_TIME: Duration = Duration::from_secs(10);
@@ -42,7 +42,7 @@ pub(crate) async fn find_members_to_remove(
             Err(reason) => reason,
         };
         if !wait.sleep_before_retry(CONNECTION_CHANGE_TIME, "the other members").await {
-            return Err(cannot_join_error(&connect.endpoint, reason));
+            return Err(cannot_join_error(&connect.endpoint, reason).into());
         }
     }
 }

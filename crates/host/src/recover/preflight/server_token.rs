@@ -1,12 +1,12 @@
 //! Finds the server token without which a server cannot use the data that its host is to get.
 
 use etcdr_node::{Client, ConnectOptions};
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::server_token::{BootstrapKeys, NO_BOOTSTRAP_KEY, Token, TokenStore};
+use etcdr_platform::snapshot_files::{SavedFileSearch, Searched};
 
 use crate::Error;
 use crate::error::recover::RecoverError;
-use crate::platform::member::LocalMember;
-use crate::platform::server_token::{BootstrapKeys, NO_BOOTSTRAP_KEY, Token, TokenStore};
-use crate::platform::snapshot_files::{SavedFileSearch, Searched};
 use crate::recover::context::Context;
 use crate::recover::probe::facts::RecoveryFacts;
 

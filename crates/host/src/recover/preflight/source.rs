@@ -3,11 +3,29 @@
 use std::cmp::Reverse;
 use std::path::Path;
 
+use etcdr_backup::Error as BackupError;
+use etcdr_backup::archive::writing::accounts::stale_accounts_warning;
+use etcdr_backup::archive::{BuiltPoint, Finder, FoundPoint, MakeFile, PointName};
+use etcdr_backup::get::Check;
+use etcdr_backup::lookup::depth::Depth;
+use etcdr_backup::lookup::keyspace::Keyspace;
+use etcdr_backup::lookup::{
+    self, Ambiguity, BuildOptions, Choice, Locate, Lookup, PendingChoice, Purpose, Reference,
+    Resolver,
+};
+use etcdr_backup::verify::restorable::{require_intact, require_intact_output};
+use etcdr_platform::server_token::{BootstrapKeys, Token};
+use etcdr_recovery::restore::{Fallback, OpenedSource, previous_snapshot};
 use etcdr_repository::{Identities, SnapshotName};
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::semantic::kinds;
 use etcdr_schemas::report::{FindingKind, History, Level, SalvageBase, VerifyReport};
 use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind, SnapshotId};
+use etcdr_setup::OperationError as _;
+use etcdr_setup::backup_cache::is_unreadable_object;
+use etcdr_setup::support::file_stamp::{FileStamp, changed_file_error};
+use etcdr_setup::support::skipped::{SkipReason, SkippedData};
+use etcdr_setup::support::wait::PollTimer;
 use tokio::sync::OnceCell;
 
 use super::clients::ClientImpact;
@@ -15,18 +33,7 @@ use super::encryption;
 use super::live_copy::copy_running_member;
 use super::server_token::find_token;
 use crate::Error;
-use crate::archive::writing::accounts::stale_accounts_warning;
-use crate::archive::{BuiltPoint, Finder, FoundPoint, MakeFile, PointName};
-use crate::backup_cache::is_unreadable_object;
 use crate::error::recover::RecoverError;
-use crate::get::Check;
-use crate::lookup::depth::Depth;
-use crate::lookup::keyspace::Keyspace;
-use crate::lookup::{
-    self, Ambiguity, BuildOptions, Choice, Locate, Lookup, PendingChoice, Purpose, Reference,
-    Resolver,
-};
-use crate::platform::server_token::{BootstrapKeys, Token};
 use crate::recover::context::Context;
 use crate::recover::host::journal::Journal;
 use crate::recover::host::local::used_bytes_of;
@@ -36,11 +43,6 @@ use crate::recover::probe::facts::RecoveryFacts;
 use crate::recover::probe::replay;
 use crate::recover::probe::spare_dir::has_ample_room;
 use crate::recover::request::Action;
-use crate::restore::{Fallback, OpenedSource, previous_snapshot};
-use crate::support::file_stamp::{FileStamp, changed_file_error};
-use crate::support::skipped::{SkipReason, SkippedData};
-use crate::support::wait::PollTimer;
-use crate::verify::restorable::{require_intact, require_intact_output};
 
 /// The history of a restored point in time: only the current version of each key. The restore marks
 /// all revision history as compacted, and replaying that history could exceed etcd's quota.
@@ -196,8 +198,11 @@ impl SourceSearch<'_> {
     ) -> Option<SkipReason> {
         let is_at_fault = error.exit_code() == ExitCode::Damaged
             || error.repository_error().is_some_and(is_unreadable_object)
-            || matches!(error, Error::NotCovered { .. } | Error::Gone { .. })
-                && !skipped.is_empty();
+            || matches!(
+                error,
+                Error::Backup(BackupError::NotCovered { .. })
+                    | Error::Backup(BackupError::Gone { .. })
+            ) && !skipped.is_empty();
         if is_at_fault && skipped.is_empty() {
             let failed = SkippedData::from_error(source.name(), error);
             let reaches = if failed.is_unreadable() { None } else { source.revision };
@@ -492,7 +497,7 @@ async fn open_keys(
     }
 
     let resolved = resolver.look_up(reference, Locate).await.into_resolution().result?;
-    resolver.open_keyspace(resolved, Check::None, new_file, &mut Vec::new()).await
+    Ok(resolver.open_keyspace(resolved, Check::None, new_file, &mut Vec::new()).await?)
 }
 
 /// Returns the reference to a source, or to the database that its `replayed` WAL has produced.

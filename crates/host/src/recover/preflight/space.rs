@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::Path;
 
+use etcdr_backup::lookup::{Choice, Source};
+use etcdr_platform::member::LocalMember;
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_restore_engine::restore::RequiredSpace;
 
 use super::source::CheckedSource;
 use crate::Error;
-use crate::lookup::{Choice, Source};
-use crate::platform::member::LocalMember;
 use crate::recover::host::host_control::Recovery;
 use crate::recover::host::local::{database_in, databases};
 use crate::recover::plan::SourceLocation;

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_backup::archive::Finder;
+use etcdr_recovery::restore::members::MemberState;
 use etcdr_repository::Identities;
+use etcdr_setup::support::wait::PollTimer;
 use tokio::time::{Instant, sleep};
 
 use super::facts::RecoveryFacts;
-use crate::archive::Finder;
 use crate::recover::context::Context;
 use crate::recover::request::{Action, Request};
-use crate::restore::members::MemberState;
-use crate::support::wait::PollTimer;
 
 /// The change archive is watched only if its last change is more recent than this.
 const MAX_LAST_CHANGE_AGE: TimeDelta = TimeDelta::seconds(75);

@@ -4,6 +4,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_backup::Error as BackupError;
+use etcdr_backup::archive::{
+    Deletion, Finder, ForkedChanges, LastChange, MassDeletion, PointName, Position, SearchScope,
+    Seen, forked_changes, last_mass_deletion, read_losses_before,
+};
+use etcdr_backup::list::timeline::{self, Backups};
+use etcdr_backup::lookup::data_loss::{self, potential_data_loss};
+use etcdr_backup::lookup::keyspace::Keyspace;
+use etcdr_backup::lookup::{Locate, Reference, Source, Unverified};
+use etcdr_platform::detect::is_set_up;
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::peer_urls::has_any_peer_url;
+use etcdr_platform::saved_search::{
+    FileSaver, FileSavers, SavedHost, SavedHostSearch, is_same_host_name,
+};
+use etcdr_platform::{SavedFiles, this_host};
+use etcdr_recovery::restore::members::is_same_host;
+use etcdr_recovery::restore::open_fetched;
 use etcdr_repository::{
     Error as RepositoryError, HostDirectory, HostFile, Listing, Loss, RecentSnapshots, Repository,
     SnapshotName, Work,
@@ -13,36 +31,20 @@ use etcdr_schemas::manifest::{ImageKind, Manifest, Member};
 use etcdr_schemas::report::{RecoverPoint, SnapshotSummary, TimelinePeriod};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{ClusterId, Revision, SnapshotId};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::settings::secondaries::{open_optional, open_promptly};
+use etcdr_setup::support::alternative::{Alternative, AlternativeKind};
+use etcdr_setup::support::skipped::SkippedData;
+use etcdr_setup::trust::memory::Memory;
+use etcdr_setup::{Error as SetupError, OperationError as _};
 use futures_util::StreamExt as _;
 use futures_util::future::{join, join5};
 
 use super::search::member_search;
 use crate::Error;
-use crate::archive::{
-    Deletion, Finder, ForkedChanges, LastChange, MassDeletion, PointName, Position, SearchScope,
-    Seen, forked_changes, last_mass_deletion, read_losses_before,
-};
-use crate::list::timeline::{self, Backups};
-use crate::lookup::data_loss::{self, potential_data_loss};
-use crate::lookup::keyspace::Keyspace;
-use crate::lookup::{Locate, Reference, Source, Unverified};
-use crate::platform::detect::is_set_up;
-use crate::platform::member::LocalMember;
-use crate::platform::peer_urls::has_any_peer_url;
-use crate::platform::saved_search::{
-    FileSaver, FileSavers, SavedHost, SavedHostSearch, is_same_host_name,
-};
-use crate::platform::{SavedFiles, this_host};
 use crate::recover::context::Context;
 use crate::recover::host::local::{cluster_uid, members_of, version_advice};
 use crate::recover::request::{Action, Mode, Request};
-use crate::restore::members::is_same_host;
-use crate::restore::open_fetched;
-use crate::setup::settings::Settings;
-use crate::setup::settings::secondaries::{open_optional, open_promptly};
-use crate::setup::trust::memory::Memory;
-use crate::support::alternative::{Alternative, AlternativeKind};
-use crate::support::skipped::SkippedData;
 
 mod live_clusters;
 mod signatures;
@@ -405,7 +407,9 @@ impl AvailableBackups {
                 self.skipped.push(SkippedData::from_error(PointName::Now, &error));
             }
             // Several clusters share the name. The caller asks for one of them.
-            Err(Error::Repository(RepositoryError::TwoClusters { .. })) => {}
+            Err(BackupError::Setup(SetupError::Repository(RepositoryError::TwoClusters {
+                ..
+            }))) => {}
             Err(error) => self.notes.push(format!("Cannot use the change archive: {error}")),
         }
         position
@@ -488,7 +492,7 @@ impl AvailableBackups {
         settings: &Settings,
         finder: &Finder<'_>,
         listing: &Listing,
-        error: &Error,
+        error: &BackupError,
     ) -> Result<SnapshotId, Error> {
         let Finder { repository, cluster, now, .. } = *finder;
         let mut recent = RecentSnapshots::new(repository, cluster, listing, now);
@@ -670,7 +674,7 @@ impl AvailableBackups {
             Ok(None) => {}
             // The note about the newest snapshot reports that there is no decryption key.
             Err(_) if finder.identities.is_empty() => {}
-            Err(Error::NotCovered { .. }) => {}
+            Err(Error::Backup(BackupError::NotCovered { .. })) => {}
             Err(error) => self.notes.push(format!("Cannot search for deleted objects: {error}")),
         }
     }
@@ -681,14 +685,14 @@ async fn read_cluster_uid(finder: &Finder<'_>, id: &SnapshotId) -> Result<Option
 }
 
 async fn find_recent_mass_deletion(finder: &Finder<'_>) -> Result<Option<Deletion>, Error> {
-    last_mass_deletion(finder, finder.now - MAX_MASS_DELETION_AGE).await
+    Ok(last_mass_deletion(finder, finder.now - MAX_MASS_DELETION_AGE).await?)
 }
 
 fn repository_name(settings: &Settings) -> String {
     format!("repository {}", settings.config.repository.display_name())
 }
 
-fn is_store_fault(error: &Error) -> bool {
+fn is_store_fault(error: &BackupError) -> bool {
     error.repository_error().is_some_and(|cause| cause.store_fault().is_some())
 }
 
@@ -703,14 +707,14 @@ pub async fn skip_unresponsive_primary(action: &Action, settings: &Settings) {
 /// Opens the repository, and waits for it only as long as the request depends on it.
 async fn open_repository(request: &Request, settings: &Settings) -> Result<Repository, Error> {
     if request.action.is_local() {
-        return open_optional(settings).await;
+        return Ok(open_optional(settings).await?);
     }
 
     match request.action {
         // The operator sees the result, or the data comes from other members.
-        Action::Recover if request.mode != Mode::Execute => open_promptly(settings).await,
-        Action::Join(..) => open_promptly(settings).await,
-        _ => settings.open().await,
+        Action::Recover if request.mode != Mode::Execute => Ok(open_promptly(settings).await?),
+        Action::Join(..) => Ok(open_promptly(settings).await?),
+        _ => Ok(settings.open().await?),
     }
 }
 

@@ -5,7 +5,10 @@ use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etcdr_backup::lookup::keyspace::Keyspace;
+use etcdr_backup::lookup::records::RecordSummary;
 use etcdr_node::{Client, ConnectOptions};
+use etcdr_recovery::restore::members::{MemberState, Peer};
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::report::RecoverPoint;
 use futures_util::TryStreamExt as _;
@@ -14,10 +17,7 @@ use tokio::sync::OnceCell;
 use super::facts::RecoveryFacts;
 use super::split::{Holder, ObservedSide, Split};
 use crate::Error;
-use crate::lookup::keyspace::Keyspace;
-use crate::lookup::records::RecordSummary;
 use crate::recover::context::Context;
-use crate::restore::members::{MemberState, Peer};
 
 /// The maximum time that a member's snapshot stream may deliver no data.
 const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -196,7 +196,7 @@ impl<'a> RecordReader<'a> {
         }
 
         file.end_write_behind()?;
-        RecordSummary::read(Keyspace::file(&file.current_path())?).await
+        Ok(RecordSummary::read(Keyspace::file(&file.current_path())?).await?)
     }
 }
 

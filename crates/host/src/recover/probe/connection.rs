@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use etcdr_node::ConnectOptions;
+use etcdr_platform::saved::{find_saved_tls_files, use_saved_tls_files};
 use etcdr_restore_engine::outfile::OutFile;
 
 use super::facts::RecoveryFacts;
 use crate::Error;
-use crate::platform::saved::{find_saved_tls_files, use_saved_tls_files};
 use crate::recover::context::Context;
 
 /// Returns the options for connecting to this host's member.
@@ -44,7 +44,10 @@ pub(crate) fn connect_options(
 }
 
 /// Creates a file in the temporary directory, or else in the spare directory.
-fn create_temporary_file(context: &Context<'_>, facts: &RecoveryFacts) -> Result<OutFile, Error> {
+fn create_temporary_file(
+    context: &Context<'_>,
+    facts: &RecoveryFacts,
+) -> Result<OutFile, etcdr_backup::Error> {
     if let Ok(file) = (context.new_file)(None) {
         return Ok(file);
     }

@@ -1,18 +1,18 @@
 //! Examines the databases on this host, as far as the request depends on them.
 
+use etcdr_backup::lookup::Choice;
+use etcdr_platform::layout::HostLayout;
+use etcdr_recovery::restore::open_source;
 use etcdr_repository::unpack;
+use etcdr_setup::support::skipped::SkippedData;
+use etcdr_setup::support::wait::PollTimer;
 
 use super::facts::RecoveryFacts;
 use super::replay::try_wal_replay;
 use crate::Error;
-use crate::lookup::Choice;
-use crate::platform::layout::HostLayout;
 use crate::recover::context::Context;
 use crate::recover::host::local::{self, LocalDatabase, WalReplayState};
 use crate::recover::request::{Action, JoinOptions, Request};
-use crate::restore::open_source;
-use crate::support::skipped::SkippedData;
-use crate::support::wait::PollTimer;
 
 /// The databases that a restore may start from, or that a join discards.
 pub(super) struct RestoreCandidates {

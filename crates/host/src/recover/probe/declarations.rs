@@ -1,15 +1,15 @@
 //! Records in the repository that a host has stopped its member, so that another host can restore
 //! without `--others-stopped`. The records are the same loss declarations that
-//! [`crate::node::recover`] uses.
+//! [`etcdr_recovery::node::recover`] uses.
 
 use chrono::{DateTime, TimeDelta, Utc};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::recovery::{LossDeclaration, RECOVERY_FORMAT};
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex};
+use etcdr_setup::settings::Settings;
+use etcdr_setup::settings::secondaries::open_optional;
 
 use crate::Error;
-use crate::setup::settings::Settings;
-use crate::setup::settings::secondaries::open_optional;
 
 /// The age at which a declaration expires, because the host may have been started manually since.
 const MAX_STOP_DECLARATION_AGE: TimeDelta = TimeDelta::hours(12);

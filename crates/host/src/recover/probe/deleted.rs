@@ -1,13 +1,13 @@
 //! Checks whether the objects of a mass deletion are still missing from the newest data.
 
+use etcdr_backup::archive::MassDeletion;
+use etcdr_backup::lookup::keyspace::Keyspace;
 use etcdr_node::{Client, ConnectOptions, Error as NodeError};
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::pb::etcd::RangeRequest;
 use tokio::task::spawn_blocking;
 
 use super::facts::RecoveryFacts;
-use crate::archive::MassDeletion;
-use crate::lookup::keyspace::Keyspace;
 use crate::recover::context::Context;
 
 /// The maximum number of keys in one response.

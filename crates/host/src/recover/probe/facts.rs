@@ -7,30 +7,30 @@
 use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, TimeDelta, Utc};
+use etcdr_platform::external_etcd::ExternalEtcd;
+use etcdr_platform::health::HostHealth;
+use etcdr_platform::installation::{OtherInstallation, SetAside};
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::profile::{ControlPlane, ManualControl};
+use etcdr_platform::relocation::{Move, MoveObstacle};
+use etcdr_platform::server_commands::ServerCommands;
+use etcdr_platform::server_token::TokenStore;
+use etcdr_platform::status::{ServiceStatus, StartObstacle};
+use etcdr_platform::unmanaged::guess_server;
+use etcdr_recovery::restore::members::{MemberState, MemberStatus, Peer};
 use etcdr_schemas::address::host_of;
 use etcdr_schemas::lineage::{BreakKind, Evidence, Relation, State, relate};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId, Revision};
+use etcdr_setup::support::peer_addresses::{Overlap, PeerAddresses};
 
 use super::backups::AvailableBackups;
 use super::declarations::StopDeclarations;
 use super::split::{Holder, Split};
-use crate::platform::external_etcd::ExternalEtcd;
-use crate::platform::health::HostHealth;
-use crate::platform::installation::{OtherInstallation, SetAside};
-use crate::platform::member::LocalMember;
-use crate::platform::profile::{ControlPlane, ManualControl};
-use crate::platform::relocation::{Move, MoveObstacle};
-use crate::platform::server_commands::ServerCommands;
-use crate::platform::server_token::TokenStore;
-use crate::platform::status::{ServiceStatus, StartObstacle};
-use crate::platform::unmanaged::guess_server;
 use crate::recover::host::journal::Journal;
 use crate::recover::host::local::LocalDatabase;
 use crate::recover::host::relocation::{MoveRecord, Proposal, Relocation};
 use crate::recover::request::{Action, JoinOptions};
-use crate::restore::members::{MemberState, MemberStatus, Peer};
-use crate::support::peer_addresses::{Overlap, PeerAddresses};
 
 /// The time after which the same command no longer counts as a repetition.
 const MAX_REPETITION_AGE: TimeDelta = TimeDelta::days(1);

@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use etcdr_platform::peer_urls::has_any_peer_url;
+use etcdr_platform::unmanaged::DEFAULT_DATA_DIRS;
 use etcdr_schemas::Revision;
 
 use super::facts::RecoveryFacts;
 use super::replay::try_wal_replay;
-use crate::platform::peer_urls::has_any_peer_url;
-use crate::platform::unmanaged::DEFAULT_DATA_DIRS;
 use crate::recover::context::Context;
 use crate::recover::host::local::{LocalDatabase, WalReplayState};
 

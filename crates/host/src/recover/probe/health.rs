@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 
 use chrono::{DateTime, Utc};
 use etcdr_node::verifies_etcd_certificates;
+use etcdr_platform::health::{HostHealth, is_expired};
+use etcdr_platform::layout::HostLayout;
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::readdress::first_address;
+use etcdr_platform::this_host::lacks_address;
+use etcdr_platform::{SavedFiles, agent_config, missing_mount};
 use etcdr_restore_engine::restore::free_space;
 
 use super::writable::refuses_writes;
-use crate::platform::health::{HostHealth, is_expired};
-use crate::platform::layout::HostLayout;
-use crate::platform::member::LocalMember;
-use crate::platform::readdress::first_address;
-use crate::platform::this_host::lacks_address;
-use crate::platform::{SavedFiles, agent_config, missing_mount};
 
 /// Examines this host, and compares its files with the `saved` files from a snapshot.
 pub(super) fn read_host_health(

@@ -2,6 +2,14 @@
 
 use std::path::Path;
 
+use etcdr_backup::lookup::snapshot_in_backup_directory;
+use etcdr_platform::detect::{Detection, MemberSearch, detect};
+use etcdr_platform::external_etcd::ExternalEtcd;
+use etcdr_platform::installation::SetAside;
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::observed::record::Record;
+use etcdr_platform::saved::HostView;
+use etcdr_platform::unmanaged::default_data_dir;
 use etcdr_repository::HostFile;
 use etcdr_schemas::Revision;
 
@@ -11,14 +19,6 @@ use super::health::read_host_health;
 use super::login::add_login;
 use super::search::member_search;
 use crate::Error;
-use crate::lookup::snapshot_in_backup_directory;
-use crate::platform::detect::{Detection, MemberSearch, detect};
-use crate::platform::external_etcd::ExternalEtcd;
-use crate::platform::installation::SetAside;
-use crate::platform::member::LocalMember;
-use crate::platform::observed::record::Record;
-use crate::platform::saved::HostView;
-use crate::platform::unmanaged::default_data_dir;
 use crate::recover::context::Context;
 use crate::recover::host::host_control::Recovery;
 use crate::recover::host::journal::Journal;

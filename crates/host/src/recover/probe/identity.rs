@@ -3,19 +3,19 @@
 use std::net::IpAddr;
 
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, TlsFault};
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::observed::observation::find_port_holder;
+use etcdr_platform::peer_urls::has_any_peer_url;
+use etcdr_platform::readdress::first_address;
+use etcdr_platform::saved_search::is_same_host_name;
+use etcdr_platform::status::{Persistence, Removal, StartObstacle};
+use etcdr_platform::this_host::{has_url, lacks_address};
+use etcdr_recovery::restore::members::{MemberState, MemberStatus, Peer, is_same_host};
 use etcdr_restore_engine::check::data_dir::is_in_use;
 use etcdr_schemas::manifest::Member;
 
 use super::facts::RecoveryFacts;
-use crate::platform::member::LocalMember;
-use crate::platform::observed::observation::find_port_holder;
-use crate::platform::peer_urls::has_any_peer_url;
-use crate::platform::readdress::first_address;
-use crate::platform::saved_search::is_same_host_name;
-use crate::platform::status::{Persistence, Removal, StartObstacle};
-use crate::platform::this_host::{has_url, lacks_address};
 use crate::recover::host::relocation::{Proposal, peer_address};
-use crate::restore::members::{MemberState, MemberStatus, Peer, is_same_host};
 
 /// Returns `true` if a listed member runs on this host. A member with this host's name at an
 /// address of another machine does not, unless its data is here.

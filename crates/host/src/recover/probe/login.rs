@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use etcdr_node::ConnectOptions;
+use etcdr_platform::agent_config;
+use etcdr_platform::relocation::text_of;
 use etcdr_repository::HostFile;
 use etcdr_schemas::config::Config;
+use etcdr_setup::settings::Settings;
+use etcdr_setup::support::yaml_edit;
 
 use crate::Error;
-use crate::platform::agent_config;
-use crate::platform::relocation::text_of;
-use crate::setup::settings::Settings;
-use crate::support::yaml_edit;
 
 /// Gives `connect` the configured login, or else that of the agent whose configuration is among the
 /// `saved` files. Such a login counts only if this machine has its files.

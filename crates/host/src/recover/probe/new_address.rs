@@ -2,11 +2,10 @@
 
 use std::net::IpAddr;
 
+use etcdr_platform::program::run_program;
+use etcdr_platform::relocation::MoveObstacle;
+use etcdr_platform::this_host;
 use serde_json::Value;
-
-use crate::platform::program::run_program;
-use crate::platform::relocation::MoveObstacle;
-use crate::platform::this_host;
 
 /// The starts of the names of the interfaces that container networks create.
 const CONTAINER_INTERFACES: [&str; 13] = [

@@ -3,17 +3,17 @@
 use std::path::PathBuf;
 
 use etcdr_node::find_certificate_problem;
+use etcdr_platform::layout::DATABASE;
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::status::{ProcessState, ServiceStatus};
+use etcdr_recovery::restore::members::find_blocked_peer_urls;
 use etcdr_restore_engine::LockHolder;
 
 use super::facts::RecoveryFacts;
 use super::former_data::find_former_database;
-use crate::platform::layout::DATABASE;
-use crate::platform::member::LocalMember;
-use crate::platform::status::{ProcessState, ServiceStatus};
 use crate::recover::context::Context;
 use crate::recover::host::local::LocalDatabase;
 use crate::recover::request::{Action, Request};
-use crate::restore::members::find_blocked_peer_urls;
 
 /// The findings about this host's etcd. [`RecoveryFacts`] describes the fields.
 #[derive(Default)]

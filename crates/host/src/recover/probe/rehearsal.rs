@@ -1,11 +1,11 @@
 //! Decides whether this machine may rehearse a restore, and with the files of which host.
 
+use etcdr_platform::member::LocalMember;
+use etcdr_platform::relocation::MoveObstacle;
+use etcdr_platform::this_host::has_address;
 use etcdr_schemas::Revision;
 
 use super::facts::RecoveryFacts;
-use crate::platform::member::LocalMember;
-use crate::platform::relocation::MoveObstacle;
-use crate::platform::this_host::has_address;
 use crate::recover::host::relocation::peer_address;
 
 const DATA_ONLY_ADVICE: &str = "To rehearse with only the data, see docs/how-to/rehearse.md.";

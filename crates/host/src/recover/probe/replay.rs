@@ -4,25 +4,26 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use etcdr_backup::lookup::keyspace::Keyspace;
+use etcdr_backup::lookup::records::RecordSummary;
+use etcdr_backup::lookup::{BuildOptions, Locate, Purpose, Reference, Source};
+use etcdr_recovery::restore::{OpenedSource, open_with_replay};
+use etcdr_recovery::salvage::ReplayOptions;
+use etcdr_recovery::salvage::notices::{etcd_replays_more, is_intact_database};
+use etcdr_recovery::salvage::plan::prefers_snapshot;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::Error as EngineError;
 use etcdr_schemas::report::{History, Salvage, SalvageBase, StopReason};
 use etcdr_schemas::{Diagnose as _, ExitCode, Notice, NoticeKind, SnapshotId};
+use etcdr_setup::support::skipped::SkippedData;
+use etcdr_setup::support::wait::PollTimer;
+use etcdr_setup::{Error as SetupError, OperationError};
 
 use crate::Error;
-use crate::lookup::keyspace::Keyspace;
-use crate::lookup::records::RecordSummary;
-use crate::lookup::{BuildOptions, Locate, Purpose, Reference, Source};
 use crate::recover::context::Context;
 use crate::recover::host::local::{
     LocalDatabase, WalReplay, WalReplayState, WalReplaySummary, cluster_uid,
 };
-use crate::restore::{OpenedSource, open_with_replay};
-use crate::salvage::ReplayOptions;
-use crate::salvage::notices::{etcd_replays_more, is_intact_database};
-use crate::salvage::plan::prefers_snapshot;
-use crate::support::skipped::SkippedData;
-use crate::support::wait::PollTimer;
 
 /// The maximum time to wait for etcd's file locks. An etcd in a crash loop holds them for less than
 /// this.
@@ -70,8 +71,8 @@ pub(crate) async fn build_database_from_wal(
     }
 }
 
-const fn is_file_lock_error(error: &Error) -> bool {
-    matches!(error, Error::Engine(EngineError::Busy { .. }))
+fn is_file_lock_error(error: &impl OperationError) -> bool {
+    matches!(error.setup_error(), Some(SetupError::Engine(EngineError::Busy { .. })))
 }
 
 /// Returns the warnings from a replay, except those that compare it with the backups or
@@ -241,7 +242,7 @@ async fn replay_on_newest_snapshot(
     let resolver = context.resolver(context.settings);
     let id = match resolver.look_up(&name, Locate).await.into_resolution().result {
         Ok(Source::Snapshot(_, snapshot)) => snapshot.id,
-        Err(error) if !error.is_unknown_name() => return Err(error),
+        Err(error) if !error.is_unknown_name() => return Err(error.into()),
         _ => return Ok(None),
     };
 

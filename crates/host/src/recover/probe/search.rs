@@ -1,6 +1,7 @@
 //! Searches this machine for the member that a request refers to.
 
-use crate::platform::detect::{MemberHints, MemberSearch};
+use etcdr_platform::detect::{MemberHints, MemberSearch};
+
 use crate::recover::context::Context;
 use crate::recover::request::Request;
 

@@ -1,13 +1,12 @@
 //! Two sets of data that a break separates, and what each has that the other lacks.
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::lookup::records::{RecordEvidence, RecordSummary};
 use etcdr_schemas::Revision;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::lineage::{BreakKind, Evidence, State};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::units::format_point_time;
-
-use crate::lookup::records::{RecordEvidence, RecordSummary};
 
 /// A revision that every Kubernetes cluster passes while it starts. Two clusters can have identical
 /// records below it.

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use etcdr_node::ConnectOptions;
+use etcdr_platform::startup::wait_while_starting;
+use etcdr_recovery::restore::members::{MemberState, query_member_state};
+use etcdr_setup::support::wait::PollTimer;
 use futures_util::future::join_all;
 
 use super::facts::RecoveryFacts;
-use crate::platform::startup::wait_while_starting;
 use crate::recover::context::Context;
 use crate::recover::host::local::LocalDatabase;
-use crate::restore::members::{MemberState, query_member_state};
-use crate::support::wait::PollTimer;
 
 /// The maximum wait for a leader: two rounds with an election timeout of 5 s, which Raft may
 /// double at random.

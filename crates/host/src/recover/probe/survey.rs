@@ -1,22 +1,22 @@
 //! Finds the members of the cluster, and tells the current ones from the former ones.
 
 use etcdr_node::ConnectOptions;
+use etcdr_platform::status::StartObstacle;
+use etcdr_platform::this_host;
+use etcdr_recovery::restore::members::{self, MemberState, MemberStatus, Peer, is_same_host};
 use etcdr_schemas::address::port_of;
 use etcdr_schemas::manifest::Member;
+use etcdr_setup::support::file_stamp::changed_file_error;
+use etcdr_setup::support::peer_addresses::PeerAddresses;
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::declarations::StopDeclarations;
 use super::facts::RecoveryFacts;
 use super::identity;
-use crate::platform::status::StartObstacle;
-use crate::platform::this_host;
 use crate::recover::context::Context;
 use crate::recover::host::local::LocalDatabase;
 use crate::recover::host::relocation::MoveRecord;
 use crate::recover::request::Request;
-use crate::restore::members::{self, MemberState, MemberStatus, Peer, is_same_host};
-use crate::support::file_stamp::changed_file_error;
-use crate::support::peer_addresses::PeerAddresses;
-use crate::support::skipped::SkippedData;
 
 /// The answers of the members.
 pub(super) struct MemberSurvey {

@@ -1,13 +1,17 @@
 //! Describes the [`RecoveryFacts`] in sentences for the report, without side effects.
 
+use etcdr_backup::save::ancestor::REHEARSAL_GUIDE;
+use etcdr_platform::instructions::{capitalize, format_paths};
+use etcdr_platform::rehearsal::{KmsPlugin, find_kms_plugins};
+use etcdr_platform::unmanaged::NO_MEMBER_FINDING;
+use etcdr_recovery::restore::members::MemberState;
+use etcdr_recovery::restore::revision::was_restored_after_revision;
 use etcdr_schemas::Revision;
 use etcdr_schemas::lineage::{BreakKind, State};
 use etcdr_schemas::report::RecoverMember;
 use etcdr_schemas::units::format_point_time;
+use etcdr_setup::support::peer_addresses::Overlap;
 
-use crate::platform::instructions::{capitalize, format_paths};
-use crate::platform::rehearsal::{KmsPlugin, find_kms_plugins};
-use crate::platform::unmanaged::NO_MEMBER_FINDING;
 use crate::recover::host::journal::Origin;
 use crate::recover::host::local::LocalDatabase;
 use crate::recover::host::relocation::{MoveRecord, Relocation};
@@ -15,10 +19,6 @@ use crate::recover::omissions::Omissions;
 use crate::recover::plan::RestoreSource;
 use crate::recover::probe::facts::{JournalState, RecoveryFacts};
 use crate::recover::probe::split::Split;
-use crate::restore::members::MemberState;
-use crate::restore::revision::was_restored_after_revision;
-use crate::save::ancestor::REHEARSAL_GUIDE;
-use crate::support::peer_addresses::Overlap;
 
 /// Describes the members, the local database and the host, with one sentence per finding.
 pub(crate) fn describe_facts(facts: &RecoveryFacts, is_detailed: bool) -> Vec<String> {

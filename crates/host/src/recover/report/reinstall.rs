@@ -2,10 +2,10 @@
 
 use etcdr_schemas::Subcommand;
 use etcdr_schemas::config::Config;
+use etcdr_setup::support::yaml_edit::get;
 use serde_json::Value;
 
 use crate::recover::step::{Place, Step};
-use crate::support::yaml_edit::get;
 
 /// Returns the step that supplies the secrets of the `restored` configuration. The repository is
 /// the one that the recovery `used`.

@@ -1,5 +1,9 @@
 //! The causes of an outage with intact data, on both platforms.
 
+use etcdr_platform::detect::saved_member;
+use etcdr_platform::kubeadm::obstacles::{duplicate_manifest, stopped_runtime, unavailable_image};
+use etcdr_platform::status::{ProcessState, ServiceStatus, StartObstacle};
+use etcdr_platform::systemd::obstacles::{masked_unit, missing_user};
 use etcdr_repository::{FileContent, HostFile};
 use etcdr_schemas::report::RecoverCause;
 
@@ -7,10 +11,6 @@ use super::super::assessment::faults::find_blockers;
 use super::super::probe::former_data::may_have_moved;
 use super::lineages::{split_from_backups, this_host};
 use super::*;
-use crate::platform::detect::saved_member;
-use crate::platform::kubeadm::obstacles::{duplicate_manifest, stopped_runtime, unavailable_image};
-use crate::platform::status::{ProcessState, ServiceStatus, StartObstacle};
-use crate::platform::systemd::obstacles::{masked_unit, missing_user};
 
 pub(super) const FLAGS: &str =
     "--name=cp1 --data-dir=/d --initial-advertise-peer-urls=https://cp1:2380 --new=1";

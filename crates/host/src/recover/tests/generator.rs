@@ -2,6 +2,10 @@
 
 use std::sync::LazyLock;
 
+use etcdr_platform::detect::saved_member;
+use etcdr_platform::relocation::FileChanges;
+use etcdr_platform::status::ProcessState;
+use etcdr_recovery::restore::members::MemberState;
 use etcdr_repository::{FileContent, HostFile};
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -15,10 +19,6 @@ use super::causes::{
 use super::identity::{NEIGHBORS_BACKUPS, PLAIN_ETCD};
 use super::lineages::{split_from_backups, split_from_cp3, this_host};
 use super::*;
-use crate::platform::detect::saved_member;
-use crate::platform::relocation::FileChanges;
-use crate::platform::status::ProcessState;
-use crate::restore::members::MemberState;
 
 const OWN_STATES: [FactsChange; 9] = [
     |_| {},

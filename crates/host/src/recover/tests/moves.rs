@@ -1,8 +1,9 @@
 //! What a new machine takes over, rehearses or sets aside, and the strangers at old addresses.
 
+use etcdr_platform::installation::OtherInstallation;
+use etcdr_platform::saved_search::{SavedHost, SavedHostSearch};
+
 use super::*;
-use crate::platform::installation::OtherInstallation;
-use crate::platform::saved_search::{SavedHost, SavedHostSearch};
 use crate::recover::host::relocation::{MoveRecord, Relocation};
 use crate::recover::plan::stages::{JournaledStage, Stage, list_stages};
 use crate::recover::probe::identity::{is_stranger, propose_takeover};

@@ -1,6 +1,8 @@
 //! The effect of skipped data on each kind of request.
 
+use etcdr_recovery::Error as RecoveryError;
 use etcdr_schemas::Revision;
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::super::omissions::Omissions;
 use super::super::plan::RestoreSource;
@@ -8,7 +10,6 @@ use super::super::report::findings::describe_restore_source;
 use super::super::request::{Action, JoinOptions};
 use super::{DOWN, FactsChange, PEERS_DOWN, facts_with};
 use crate::Error;
-use crate::support::skipped::SkippedData;
 
 fn unreadable() -> SkippedData {
     SkippedData::unreadable_file("file", "I/O error")
@@ -19,8 +20,11 @@ const SEGMENT: FactsChange = |f| f.backups.skipped.push(unreadable());
 const OLD_SEGMENT: FactsChange =
     |f| f.backups.skipped.push(unreadable().reaching(Some(Revision(100))));
 const CORRUPT: FactsChange = |f| f.backups.skipped.push(SkippedData::corrupt("file", "checksum"));
-const OUTAGE: FactsChange =
-    |f| f.backups.skipped.push(SkippedData::unreachable("bucket", &Error::NoCondition));
+const OUTAGE: FactsChange = |f| {
+    f.backups
+        .skipped
+        .push(SkippedData::unreachable("bucket", &Error::Recovery(RecoveryError::NoCondition)))
+};
 const OWN_DIRECTORY: FactsChange = |f| f.requested_database.clone_from(&f.database);
 const AS_FILE: FactsChange = |f| f.is_file_requested = true;
 

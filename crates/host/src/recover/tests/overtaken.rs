@@ -1,8 +1,10 @@
 //! The evidence that makes a recovery abandon its journal.
 
 use chrono::DateTime;
+use etcdr_recovery::restore::members::MemberState::Serving;
 use etcdr_schemas::report::SalvageBase;
 use etcdr_schemas::{RaftIndex, Revision, Term};
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::super::host::journal::{Journal, Origin};
 use super::super::probe::overtaken::find_overtaking;
@@ -11,8 +13,6 @@ use super::{
     DOWN, FactsChange, NO_DATA, PEERS_DOWN, RESTORED_REVISION, database, facts_with,
     set_wal_replayed, status,
 };
-use crate::restore::members::MemberState::Serving;
-use crate::support::skipped::SkippedData;
 
 const WRITES_IN_WAL: FactsChange = |f| set_wal_replayed(f, SalvageBase::Database, 101);
 const SERVING: FactsChange = |f| f.own_member_state = Serving(status(101));

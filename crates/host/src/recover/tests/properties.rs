@@ -1,5 +1,8 @@
 //! The five properties of every report, checked on generated facts.
 
+use etcdr_platform::status::ProcessState;
+use etcdr_recovery::Error as RecoveryError;
+use etcdr_setup::support::skipped::SkippedData;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 
@@ -9,8 +12,6 @@ use super::super::outcomes::{FollowUp, Outcomes};
 use super::command_line::parse;
 use super::generator::{Machine, Platform, World, worlds};
 use super::*;
-use crate::platform::status::ProcessState;
-use crate::support::skipped::SkippedData;
 
 /// `Ok(false)` means that the property says nothing about the case.
 type Judgment = Result<bool, String>;
@@ -257,7 +258,9 @@ fn live_cluster_comes_first(run: &Run) -> Judgment {
 const BLIND_SPOTS: [(&str, FactsChange); 6] = [
     ("the repository is unreachable", |f| {
         NO_BACKUPS(f);
-        f.backups.skipped.push(SkippedData::unreachable("bucket", &Error::NoCondition));
+        f.backups
+            .skipped
+            .push(SkippedData::unreachable("bucket", &Error::Recovery(RecoveryError::NoCondition)));
     }),
     ("the peers are unreachable", PEERS_LOST),
     ("the peers cannot be queried", |f| {

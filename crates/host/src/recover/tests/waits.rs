@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use chrono::TimeDelta;
+use etcdr_backup::archive::LastChange;
 use etcdr_node::ConnectOptions;
+use etcdr_recovery::restore::members::own_probe_options;
 
 use super::super::probe::archive_watch::watch_duration;
 use super::super::probe::startup::election_wait;
 use super::*;
-use crate::archive::LastChange;
-use crate::restore::members::own_probe_options;
 
 fn names(list: &str) -> Vec<String> {
     list.split_whitespace().map(str::to_owned).collect()

@@ -10,11 +10,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use etcdr_repository::{FileContent, HostFile};
+use etcdr_setup::support::go_yaml;
 use serde_json::Value;
 
-use crate::platform::file_flags::{self, parse_flags, split_flag};
-use crate::platform::process_settings::flag_of_variable;
-use crate::support::go_yaml;
+use crate::file_flags::{self, parse_flags, split_flag};
+use crate::process_settings::flag_of_variable;
 
 const MAX_MANIFEST_BYTES: u64 = 1 << 20;
 const MAX_CONTAINERS: usize = 16;
@@ -66,7 +66,7 @@ impl StaticPod {
     }
 
     /// Parses a manifest in YAML or JSON. Returns `None` if the text is neither.
-    pub(crate) fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let document = go_yaml::parse(text)?;
         let pointer = main_container_pointer(&document);
         Some(Self::of_container(text, document, pointer))

@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use etcdr_repository::{FileContent, HostFile};
+use etcdr_setup::support::text_file::read_text;
 
 use super::syntax::{parse_environment_file, parse_unit_file};
-use crate::support::text_file::read_text;
 
 /// The directory of the administrator's units and drop-ins.
-pub(crate) const LOCAL_UNITS_DIR: &str = "/etc/systemd/system";
+pub const LOCAL_UNITS_DIR: &str = "/etc/systemd/system";
 /// The directory of the units and drop-ins that last until the next reboot.
-pub(crate) const RUNTIME_UNITS_DIR: &str = "/run/systemd/system";
+pub const RUNTIME_UNITS_DIR: &str = "/run/systemd/system";
 /// The start of the names of the drop-ins that exist only during a recovery. systemd applies
 /// drop-ins in the order of their names.
 pub(crate) const TEMPORARY_DROP_IN_PREFIX: &str = "zz-etcdr-";
@@ -52,7 +52,7 @@ impl From<String> for UnitError {
 
 /// A view of a host's files.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct UnitFiles<'a> {
+pub struct UnitFiles<'a> {
     /// The name of the host, which units refer to as `%H`.
     pub(crate) host_name: &'a str,
     /// `true` if the view includes this host's disk.
@@ -66,7 +66,8 @@ pub(crate) struct UnitFiles<'a> {
 }
 
 impl<'a> UnitFiles<'a> {
-    pub(crate) const fn on_disk(host_name: &'a str) -> Self {
+    /// Reads only the unit files that exist on this host now.
+    pub const fn on_disk(host_name: &'a str) -> Self {
         Self { host_name, reads_disk: true, saved: &[], staged: &[], ignores_masks: false }
     }
 
@@ -197,7 +198,7 @@ impl<'a> UnitFiles<'a> {
     }
 
     /// Returns the mount points in `/etc/fstab` and in the administrator's mount units.
-    pub(crate) fn configured_mount_points(&self) -> Vec<PathBuf> {
+    pub fn configured_mount_points(&self) -> Vec<PathBuf> {
         let mut points = match self.read(Path::new("/etc/fstab")) {
             Ok(Some(table)) => mount_points(&table),
             Ok(None) | Err(_) => Vec::new(),

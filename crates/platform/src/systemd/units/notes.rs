@@ -9,7 +9,7 @@ use etcdr_schemas::{Message, Notice, NoticeKind, message};
 
 use super::search::{UnitSearch, is_systemd_running, serves_endpoint};
 use super::unit::{Unit, real};
-use crate::platform::accounts::Accounts;
+use crate::accounts::Accounts;
 
 /// Returns a note if the unit that serves `endpoint` would start an empty cluster after losing its
 /// data. The note contains the command that prevents this.

@@ -9,34 +9,45 @@ use etcdr_schemas::config::Config;
 
 use super::files::UnitFiles;
 use super::unit::{Unit, real};
-use crate::platform::process::Process;
-use crate::platform::process_settings::ProcessSettings;
-use crate::platform::this_host::{self};
+use crate::process::Process;
+use crate::process_settings::ProcessSettings;
+use crate::this_host::{self};
 
 /// The units that are assumed to run etcd, even if their command does not show it.
 const WELL_KNOWN_UNITS: [&str; 2] = ["etcd.service", "etcdr-node.service"];
 
 /// The criteria that select a unit.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct UnitSearch<'a> {
+pub struct UnitSearch<'a> {
     /// The name of the unit, with or without `.service`.
-    pub(crate) name: Option<&'a str>,
-    pub(crate) data_dir: Option<&'a Path>,
+    pub name: Option<&'a str>,
+    /// The data directory that the unit's etcd must use.
+    pub data_dir: Option<&'a Path>,
     /// The configured etcd endpoint.
-    pub(crate) endpoint: Option<&'a str>,
+    pub endpoint: Option<&'a str>,
 }
 
 /// The reason why no unit can be used.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum UnitProblem {
+pub enum UnitProblem {
     /// Each of these units may be the one.
     Ambiguous(Vec<String>),
     /// The settings of a unit cannot be determined, or do not meet the criteria.
-    Unusable { unit: String, reason: String },
+    Unusable {
+        /// The name of the unit.
+        unit: String,
+        /// The cause, as a clause.
+        reason: String,
+    },
     /// This unit describes a member, but something else may run that member now.
     Masked(String),
     /// This unit runs a Kubernetes server that has no etcd member, for this reason.
-    NoEtcd { unit: String, reason: &'static str },
+    NoEtcd {
+        /// The name of the unit.
+        unit: String,
+        /// The cause, as a clause.
+        reason: &'static str,
+    },
 }
 
 /// An etcd process of a system service.

@@ -124,7 +124,7 @@ const fn is_variable_character(character: char) -> bool {
 }
 
 /// Splits text into words, and removes quotes and escapes.
-pub(crate) fn split_words(text: &str) -> Result<Vec<String>, String> {
+pub fn split_words(text: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut quote = None;

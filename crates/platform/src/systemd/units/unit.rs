@@ -7,7 +7,7 @@ use super::files::{LOCAL_UNITS_DIR, UnitError, UnitFiles, mount_points};
 use super::service::{Service, is_script};
 use super::specifiers::check_known;
 use super::syntax;
-use crate::platform::process_settings::{ProcessSettings, StartCommand};
+use crate::process_settings::{ProcessSettings, StartCommand};
 
 /// The settings, apart from paths, that a recovery depends on.
 const MEMBER_SETTINGS: [&str; 6] = [
@@ -176,7 +176,7 @@ fn is_special_in_glob(character: char) -> bool {
 }
 
 /// Returns a configured mount point that contains one of `directories`, but is not mounted.
-pub(crate) fn missing_mount<'a>(directories: impl Iterator<Item = &'a Path>) -> Option<PathBuf> {
+pub fn missing_mount<'a>(directories: impl Iterator<Item = &'a Path>) -> Option<PathBuf> {
     let mounted = mount_points(&fs::read_to_string("/proc/self/mounts").ok()?);
     let directories: Vec<_> = directories.map(real).collect();
     let configured = UnitFiles::on_disk("").configured_mount_points();

@@ -1,12 +1,13 @@
 //! Checks that the backups have the files without which the restored data is no cluster.
 
+use etcdr_backup::save::host_files::needs::{Need, describe};
+use etcdr_platform::server_token::BootstrapKeys;
+use etcdr_platform::snapshot_files::Searched;
+
 use super::super::abort::ScenarioAbort;
 use super::super::names::{FILES, TOKEN};
 use super::super::runner::{NeededFiles, ScenarioRunner};
 use super::RunningCluster;
-use crate::platform::server_token::BootstrapKeys;
-use crate::platform::snapshot_files::Searched;
-use crate::save::host_files::needs::{Need, describe};
 
 const EXPECTED_TOKEN: &str = "a saved server token that matches the bootstrap key";
 const UNSAVED_TOKEN_NOTE: &str = "these backups have no host files. Keep the server token \

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use etcdr_backup::verify;
 use etcdr_node::{Client, Error as NodeError};
 use etcdr_schemas::Revision;
 use etcdr_schemas::pb::etcd::RangeRequest;
@@ -21,7 +22,6 @@ use super::super::defects::Defect;
 use super::super::runner::ScenarioRunner;
 use super::super::{expected, names};
 use super::RunningCluster;
-use crate::verify;
 
 /// The etcd key that the drill writes.
 const TEST_KEY: &str = "/etcdr/drill";

@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use etcdr_node::{HelperProcess, SpawnOptions, free_urls};
+use etcdr_platform::egress::blocked_egress_config;
 use etcdr_restore_engine::outfile::write_new;
 use etcdr_schemas::{Notice, NoticeKind};
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use reqwest::{Method, StatusCode};
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
@@ -14,8 +16,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::isolation::{READ_ONLY_USER, SandboxKubernetesData, WRITE_REJECTED_MESSAGE};
 use super::{Error, PROCESS_POLL_INTERVAL};
 use crate::drill::request::Caller;
-use crate::platform::egress::blocked_egress_config;
-use crate::support::at_rest::EncryptionConfig;
 
 /// The timeout for each readiness condition of the API server.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);

@@ -12,10 +12,10 @@ use etcdr_restore_engine::kubernetes::{
 };
 use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::{Notice, NoticeKind};
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use serde_json::{Value, json};
 
 use super::Error;
-use crate::support::at_rest::EncryptionConfig;
 
 /// The name of the read-only user, and of the RBAC and admission objects that restrict it.
 pub(super) const READ_ONLY_USER: &str = "etcdr-open";

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_repository::{Error, Ledger, ListedSegment, Listing, Repository};
+use etcdr_repository::{Error, Ledger, ListedSegment, Listing, Repository, SnapshotName};
 use etcdr_schemas::stream::{SegmentHeader, SegmentKind, TimelineId};
 use etcdr_schemas::{
     ClusterId, ClusterName, Notice, NoticeKind, Revision, SnapshotId, Subcommand, message,
@@ -15,7 +15,7 @@ use etcdr_schemas::{
 
 use super::{Fault, Memory, Missing};
 use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache, UncachedObjects};
-use crate::setup::state::{SeenChanges, StateFolder};
+use crate::state::{SeenChanges, StateFolder};
 
 /// A range of archived changes that is missing although retention has not deleted it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,10 +61,18 @@ impl MissingChanges {
         ])
     }
 
+    /// Returns the pinned name of `revision` if it precedes these changes in their timeline.
+    #[must_use]
+    pub fn pin_earlier_revision(&self, revision: Revision) -> Option<SnapshotName> {
+        // The timeline may have disappeared together with its first changes.
+        let is_in_timeline = self.base.revision() < revision && revision < self.first;
+        is_in_timeline.then(|| SnapshotName::in_timeline(revision, self.timeline))
+    }
+
     /// Returns `true` if these changes precede the given state of an etcd cluster, by time or by
     /// revision. In that case, the latest state has not been lost.
     #[must_use]
-    pub(crate) fn is_before(
+    pub fn is_before(
         &self,
         cluster_id: Option<ClusterId>,
         revision: Revision,
@@ -128,18 +136,18 @@ struct ExpectedArchivedChange {
 
 /// The archived changes that this host has seen, as loaded from the local state.
 #[derive(Debug, Clone)]
-pub(crate) struct SeenChangeArchive {
+pub struct SeenChangeArchive {
     /// The entries for all clusters, including those from an earlier repository at the same URL.
-    pub(crate) entries: Vec<SeenChanges>,
+    pub entries: Vec<SeenChanges>,
     /// The start of the retention period. Older changes need not exist.
     retained_since: DateTime<Utc>,
 }
 
 /// The result of comparing the change archive with the local state.
 #[derive(Debug)]
-pub(crate) struct ArchiveComparison {
+pub struct ArchiveComparison {
     /// The changes that are missing.
-    pub(crate) missing_changes: Vec<MissingChanges>,
+    pub missing_changes: Vec<MissingChanges>,
     /// The entries to store in the local state.
     updated_entries: Vec<SeenChanges>,
 }
@@ -177,7 +185,7 @@ impl Memory {
     }
 
     /// Like [`Memory::missing_changes`], for a caller that has read some of the objects already.
-    pub(crate) async fn find_missing_changes(
+    pub async fn find_missing_changes(
         &self,
         loader: &mut BackupCacheLoader<'_>,
     ) -> Result<Vec<MissingChanges>, Error> {
@@ -190,7 +198,7 @@ impl Memory {
 
     /// Reads the archived changes that this host has seen. Logs a failure and returns an empty
     /// record.
-    pub(crate) fn read_seen_archive(&self, now: DateTime<Utc>) -> SeenChangeArchive {
+    pub fn read_seen_archive(&self, now: DateTime<Utc>) -> SeenChangeArchive {
         let retention = TimeDelta::from_std(self.archive_retention.0).unwrap_or(TimeDelta::MAX);
         let retained_since = now.checked_sub_signed(retention).unwrap_or(DateTime::<Utc>::MIN_UTC);
 
@@ -204,7 +212,7 @@ impl Memory {
 
     /// Writes the updated entries of `comparison` to the local state if they differ from
     /// `previous`.
-    pub(crate) fn record_archive_comparison(
+    pub fn record_archive_comparison(
         &self,
         previous: &SeenChangeArchive,
         comparison: &ArchiveComparison,
@@ -219,7 +227,7 @@ impl Memory {
 
     /// Records changes that this host has uploaded, unless later changes of the same timeline are
     /// already recorded.
-    pub(crate) fn record_uploaded_changes(&self, stored: SeenChanges) {
+    pub fn record_uploaded_changes(&self, stored: SeenChanges) {
         let previous = self.read_seen_archive(stored.at);
         let is_same_timeline = |entry: &&mut SeenChanges| {
             (&entry.repository_id, &entry.cluster) == (&stored.repository_id, &stored.cluster)
@@ -259,7 +267,7 @@ impl Memory {
 }
 
 /// Compares a cluster's change archive with the changes that this host has seen.
-pub(crate) fn compare_with_local_state(
+pub fn compare_with_local_state(
     cache: &ClusterBackupCache,
     archive: &SeenChangeArchive,
 ) -> Result<ArchiveComparison, UncachedObjects> {

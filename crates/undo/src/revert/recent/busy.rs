@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use etcdr_backup::archive::ScannedChange;
 use etcdr_repository::SnapshotName;
 use etcdr_repository::lineages::ArchivedChange;
 use etcdr_restore_engine::kubernetes::{ObjectKey, PLAIN_KEYS};
@@ -10,7 +11,6 @@ use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::BusyWriter;
 use etcdr_schemas::{Revision, Subcommand};
 
-use crate::archive::ScannedChange;
 use crate::revert::commands::Commands;
 
 /// The maximum number of pairs of writer and kind. Further writers count as unknown.

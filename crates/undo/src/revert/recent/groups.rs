@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 
+use etcdr_backup::archive::{MAX_GAP_WITHIN_COMMAND, MAX_GAP_WITHIN_NAMESPACE};
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_revert::{HelmRecord, ObjectId, Writers};
 use etcdr_schemas::Subcommand;
@@ -10,7 +11,6 @@ use etcdr_schemas::report::{ChangeKind, RecentChange};
 
 use super::busy::point_before;
 use super::writes::Write;
-use crate::archive::{MAX_GAP_WITHIN_COMMAND, MAX_GAP_WITHIN_NAMESPACE};
 use crate::revert::commands::{Commands, helm_command, namespace_flag, object_argument};
 
 /// The number of the latest changes that a write can join.

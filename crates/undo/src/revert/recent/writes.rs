@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 use chrono::{DateTime, Utc};
+use etcdr_backup::archive::ScannedChange;
 use etcdr_repository::lineages::ArchivedChange;
 use etcdr_restore_engine::kubernetes::{ENCRYPTED_PREFIX, ObjectKey, Role};
 use etcdr_revert::{
@@ -17,10 +18,9 @@ use etcdr_schemas::report::{ChangeKind, ObjectDifference};
 use serde_json::Value;
 
 use super::busy::BusyWriters;
-use crate::archive::ScannedChange;
 use crate::diff::{DiffRules, MAX_REREAD_BYTES, UndecryptedValues, describe_edit};
+use crate::object_keys::object_id;
 use crate::revert::versions::{is_routine, may_have_labels, to_version};
-use crate::support::object_keys::object_id;
 
 /// The maximum number of writes that one step keeps. The newest are kept.
 const MAX_WRITES: usize = 200_000;

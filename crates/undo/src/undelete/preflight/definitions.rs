@@ -7,7 +7,7 @@ use etcdr_restore_engine::kubernetes::facts::{Definition, Details};
 use etcdr_schemas::report::undelete::ReasonCode;
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
-use crate::support::object_keys::describe_key;
+use crate::object_keys::describe_key;
 
 /// Checks a CRD against the live CRD that it replaces, or a custom resource against its CRD.
 pub(super) fn check_crd_rules(

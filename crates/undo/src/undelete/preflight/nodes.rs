@@ -9,7 +9,7 @@ use etcdr_schemas::report::undelete::ReasonCode;
 
 use super::services::is_in_cidr;
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
-use crate::support::object_keys::{NODES, describe_key};
+use crate::object_keys::{NODES, describe_key};
 
 /// Blocks a Node whose pod CIDRs overlap those of another Node, or differ from the live ones.
 pub(super) fn check_node_rules(

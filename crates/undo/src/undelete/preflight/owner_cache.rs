@@ -47,7 +47,7 @@ use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::undelete::{Reason, ReasonCode};
 
 use super::UndeletePreflight;
-use crate::support::object_keys::RegistryRoot;
+use crate::object_keys::RegistryRoot;
 use crate::undelete::candidate::ObjectContent;
 use crate::undelete::restart::ControllerManager;
 

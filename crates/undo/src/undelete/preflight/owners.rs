@@ -9,7 +9,7 @@ use etcdr_schemas::escape::shortened;
 use etcdr_schemas::report::undelete::{ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
-use crate::support::object_keys::{SERVICE_ACCOUNTS, describe_key, find_owner_kind};
+use crate::object_keys::{SERVICE_ACCOUNTS, describe_key, find_owner_kind};
 use crate::undelete::candidate::ObjectContent;
 
 /// The state of an object's owner after all remaining writes.

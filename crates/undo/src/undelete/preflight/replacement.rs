@@ -4,7 +4,7 @@ use etcdr_restore_engine::kubernetes::{ObjectKey, ObjectKind};
 use etcdr_schemas::report::undelete::{Reason, ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
-use crate::support::object_keys::{
+use crate::object_keys::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, SERVICE_ACCOUNTS, describe_key,
     is_created_with_namespace,
 };

@@ -12,9 +12,7 @@ use etcdr_restore_engine::kubernetes::facts::{Details, Service};
 use etcdr_schemas::report::undelete::ReasonCode;
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
-use crate::support::object_keys::{
-    ALLOCATION_RANGES, IP_ADDRESSES, SERVICE_CIDRS, SERVICES, describe_key,
-};
+use crate::object_keys::{ALLOCATION_RANGES, IP_ADDRESSES, SERVICE_CIDRS, SERVICES, describe_key};
 use crate::undelete::candidate::ObjectContent;
 use crate::undelete::live::LiveClusterState;
 

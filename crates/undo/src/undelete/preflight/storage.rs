@@ -8,7 +8,7 @@ use etcdr_restore_engine::kubernetes::facts::{Details, Reference, Volume};
 use etcdr_schemas::report::undelete::{ReasonCode, UndeleteVerdict};
 
 use super::{CheckedObject, RuleFindings, UndeletePreflight};
-use crate::support::object_keys::{
+use crate::object_keys::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, describe_key, is_pvc_key_with_prefix,
     pvc_key_prefixes,
 };

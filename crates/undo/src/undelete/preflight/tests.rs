@@ -3,10 +3,10 @@
 
 use etcdr_restore_engine::kubernetes::ObjectKind;
 use etcdr_schemas::pb::etcd as pb;
+use etcdr_setup::support::at_rest::EncryptionConfig;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::support::at_rest::EncryptionConfig;
 use crate::undelete::live::dependency_uids;
 use crate::undelete::{SavedObject, schedule};
 

@@ -5,9 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use etcdr_schemas::report::undelete::{Reason, ReasonCode};
 
 use super::RuleFindings;
-use crate::support::object_keys::{
-    PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, is_created_with_namespace,
-};
+use crate::object_keys::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, is_created_with_namespace};
 use crate::undelete::batches::{MAX_REQUEST_BYTES, MAX_TXN_OPERATIONS, operation_bytes};
 use crate::undelete::candidate::UndeleteCandidate;
 

@@ -10,8 +10,7 @@ use etcdr_restore_engine::kubernetes::ObjectKey;
 use etcdr_schemas::escape::key_text;
 use etcdr_schemas::pb::etcd as pb;
 use etcdr_schemas::units::format_bytes;
-
-use crate::support::key_prefix::resource_kind_prefix;
+use etcdr_setup::support::key_prefix::resource_kind_prefix;
 
 const KEYSPACE_SCAN_TIMEOUT: Duration = Duration::from_secs(300);
 /// The longest that a diagnosis waits for the scan.

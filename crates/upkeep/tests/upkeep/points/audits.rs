@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use etcdr_operations::archive::Finder;
-use etcdr_operations::archive::reading::check;
-use etcdr_operations::audit::{self, AuditRequest, Budget, Selection, Stop};
-use etcdr_operations::reports::upkeep::UpkeepReader;
+use etcdr_backup::archive::Finder;
+use etcdr_backup::archive::reading::check;
+use etcdr_backup::reports::upkeep::UpkeepReader;
 use etcdr_repository::Identities;
 use etcdr_schemas::report::{
     ArchiveAudit, AuditReport, AuditSample, AuditState, AuditVerdict, Finding, Level, Severity,
 };
 use etcdr_schemas::{NoProgress, Progress};
+use etcdr_upkeep::audit::{self, AuditRequest, Budget, Selection, Stop};
 use futures_util::FutureExt as _;
 use object_store::{ObjectStore, ObjectStoreExt as _};
 use tokio::sync::watch;

@@ -1,6 +1,6 @@
 //! Tests the note that the restore of a snapshot leaves out archived changes.
 
-use etcdr_operations::restore;
+use etcdr_recovery::restore;
 use etcdr_repository::Identities;
 use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::plan::{RestoreOptions, Target};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use etcdr_operations::archive::{self, KnownSnapshots};
+use etcdr_backup::archive::{self, KnownSnapshots};
 use etcdr_schemas::stream::SegmentKind;
 use etcdr_schemas::units::Span;
 

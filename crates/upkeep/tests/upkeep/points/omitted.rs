@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use etcdr_operations::prune::{self, Mode, Rules, WhenFull};
 use etcdr_repository::{SigningKey, layout, sign};
 use etcdr_schemas::config::Retention;
 use etcdr_schemas::hold::{HeldPoints, StreamHold};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Hold, Revision};
+use etcdr_upkeep::prune::{self, Mode, Rules, WhenFull};
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 

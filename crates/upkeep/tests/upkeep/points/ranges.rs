@@ -5,15 +5,15 @@ use std::slice;
 use std::sync::Arc;
 
 use chrono::{DateTime, Utc};
-use etcdr_operations::archive::{self, Finder, PointName};
-use etcdr_operations::list::timeline::read_backups;
-use etcdr_operations::lookup::{BuildOptions, Purpose, Query};
-use etcdr_operations::reports::period;
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::archive::{self, Finder, PointName};
+use etcdr_backup::list::timeline::read_backups;
+use etcdr_backup::lookup::{BuildOptions, Purpose, Query};
+use etcdr_backup::reports::period;
 use etcdr_repository::Identities;
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::{History, PeriodKind, TimelinePeriod};
 use etcdr_schemas::{NoProgress, Progress, Revision};
+use etcdr_setup::settings::Settings;
 
 use super::world::Step::{Archive, BeginTimeline, Delete, Import, Overwrite, Save};
 use super::world::{Step, TestRepository, at_second, live, now};

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcdr_operations::archive::{self, Finder, HistoryQuestion, PointName};
-use etcdr_operations::list::timeline::read_backups;
-use etcdr_operations::lookup::Query;
-use etcdr_operations::setup::settings::Settings;
+use etcdr_backup::archive::{self, Finder, HistoryQuestion, PointName};
+use etcdr_backup::list::timeline::read_backups;
+use etcdr_backup::lookup::Query;
 use etcdr_repository::{Identities, Location, Repository};
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::NoProgress;
 use etcdr_schemas::report::PeriodKind;
 use etcdr_schemas::units::Span;
+use etcdr_setup::settings::Settings;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use etcdr_operations::archive::{self, KnownSnapshots};
+use etcdr_backup::archive::{self, KnownSnapshots};
 use etcdr_schemas::Revision;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::TimelineAnswer::{Contains, Lacks};

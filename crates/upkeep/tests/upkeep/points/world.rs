@@ -8,10 +8,8 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_operations::Error;
-use etcdr_operations::archive::{Finder, FoundPoint, PointName};
-use etcdr_operations::setup::settings::Settings;
-use etcdr_operations::setup::trust::memory::Memory;
+use etcdr_backup::Error;
+use etcdr_backup::archive::{Finder, FoundPoint, PointName};
 use etcdr_repository::{
     Identities, Location, PackedBlocks, Repository, SealOptions, SealedSegment, SigningKey,
 };
@@ -27,6 +25,8 @@ use etcdr_schemas::stream::{
 use etcdr_schemas::{
     ClusterId, ClusterName, MemberId, RaftIndex, Revision, RunningSha256, Sha256Digest, SnapshotId,
 };
+use etcdr_setup::settings::Settings;
+use etcdr_setup::trust::memory::Memory;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
 use object_store::memory::InMemory;

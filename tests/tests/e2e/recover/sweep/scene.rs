@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use etcdr_operations::lookup::keyspace::{Keyspace, Values};
+use etcdr_backup::lookup::keyspace::{Keyspace, Values};
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::buckets;
 use etcdr_restore_engine::kubernetes::Selector;

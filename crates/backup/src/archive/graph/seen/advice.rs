@@ -1,10 +1,10 @@
 //! Explains why newer data was not chosen, and how to restore it.
 
 use etcdr_repository::SnapshotName;
+use etcdr_setup::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
+use etcdr_setup::support::skipped::SkippedData;
 
 use super::{Place, Position, SightedData, Sighting};
-use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
-use crate::support::skipped::SkippedData;
 
 impl Sighting {
     pub(super) fn describe(&self, chosen: &Position) -> SkippedData {

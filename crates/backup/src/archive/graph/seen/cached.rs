@@ -6,18 +6,18 @@ use etcdr_repository::SnapshotTime;
 use etcdr_schemas::SnapshotId;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 use super::{Place, Position, Seen};
 use crate::archive::graph::recovery_point::PointName;
 use crate::archive::graph::timelines::Timeline;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
 
 /// The maximum number of snapshots with a higher revision whose manifests are read.
 const MAX_HIGHER_SNAPSHOTS: usize = 16;
 
 impl Seen {
     /// Records the manifest of the snapshot that the result starts from.
-    pub(crate) fn add_base(&mut self, manifest: &Manifest) {
+    pub fn add_base(&mut self, manifest: &Manifest) {
         self.states.insert(manifest.id, State::from_manifest(manifest));
     }
 

@@ -5,12 +5,12 @@ use etcdr_repository::lineages::evidence::Placement;
 use etcdr_repository::newest::{self, WINDOW};
 use etcdr_repository::{Candidate, SnapshotTime, VerificationStatus};
 use etcdr_schemas::{NoticeKind, SnapshotId};
+use etcdr_setup::backup_cache::{ClusterBackupCache, UncachedObjects};
+use etcdr_setup::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 
 use super::{Position, Seen};
 use crate::archive::graph::separate_cache_misses;
 use crate::archive::graph::timelines::Timeline;
-use crate::backup_cache::{ClusterBackupCache, UncachedObjects};
-use crate::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 
 impl Seen {
     /// Adds the last snapshot that [disputes](newest::disputes) `chosen`. In a healthy repository,

@@ -1,9 +1,9 @@
 //! The data that counts as left behind.
 
 use etcdr_schemas::lineage::{Fingerprint, LineageRecord};
+use etcdr_setup::support::skipped::SkipReason;
 
 use super::*;
-use crate::support::skipped::SkipReason;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const OWN: TimelineId = TimelineId { cluster_id: CLUSTER, number: 1 };

@@ -6,20 +6,21 @@ use etcdr_repository::{
 use etcdr_restore_engine::segment::Decoder;
 use etcdr_schemas::report::{Finding, Level};
 use etcdr_schemas::stream::SegmentHeader;
+use etcdr_setup::backup_cache::{is_corruption, is_unavailable};
 use futures_util::StreamExt as _;
 use tokio::task::spawn_blocking;
 
 use super::{DAMAGED, UNCHECKED};
 use crate::Error;
 use crate::archive::reading::finder::Finder;
-use crate::backup_cache::{is_corruption, is_unavailable};
 
 /// The maximum number of segments that are decoded at once. Each needs a block of 4 MiB.
 const MAX_CONCURRENT_DECODERS: usize = 16;
 
 /// The result of verifying one segment.
 #[derive(Debug)]
-pub(crate) enum SegmentOutcome {
+pub enum SegmentOutcome {
+    /// No defect was found.
     Valid,
     /// The segment is damaged, or cannot be read at present.
     Failed(Finding),
@@ -28,7 +29,7 @@ pub(crate) enum SegmentOutcome {
 }
 
 /// Returns the first of `segments` that may be verified together, within `max_bytes` in total.
-pub(crate) fn take_batch<'a>(
+pub fn take_batch<'a>(
     repository: &Repository,
     segments: impl Iterator<Item = &'a ListedSegment>,
     max_bytes: u64,
@@ -49,7 +50,7 @@ pub(crate) fn take_batch<'a>(
 
 /// Verifies a batch from [`take_batch`], and returns a result for each segment. A result is an
 /// error if the storage backend fails or no decryption key matches.
-pub(crate) async fn verify_batch(
+pub async fn verify_batch(
     finder: &Finder<'_>,
     batch: &[&ListedSegment],
     level: Level,

@@ -9,22 +9,24 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Finding;
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterName, SnapshotId};
+use etcdr_setup::backup_cache::{BackupCacheLoader, ClusterBackupCache};
 
 use super::{UNCHECKED, damaged_header_finding, header_findings};
 use crate::archive::graph::forks;
 use crate::archive::graph::timeline_records::read_or_rebuild_record;
-use crate::archive::reading::survey::{SurveyedSegment, SurveyedTimeline, with_headers};
-use crate::backup_cache::{BackupCacheLoader, ClusterBackupCache};
+use crate::archive::reading::survey::{
+    SurveyedSegment, SurveyedTimeline, survey_segments, with_headers,
+};
 
 /// The timelines of a cluster, as far as their records and segment headers can be read.
 #[derive(Debug, Default)]
-pub(crate) struct ArchiveHeaders {
+pub struct ArchiveHeaders {
     /// The timelines, oldest first. Each segment without a header is damaged.
-    pub(crate) timelines: Vec<SurveyedTimeline>,
+    pub timelines: Vec<SurveyedTimeline>,
     /// The segments of the forks.
     forked: Vec<(TimelineId, SurveyedSegment)>,
     /// The segments that cannot be read at present, as in cold storage, in order.
-    pub(crate) unavailable: BTreeMap<TimelineId, Vec<ListedSegment>>,
+    pub unavailable: BTreeMap<TimelineId, Vec<ListedSegment>>,
     /// The findings about these segments, and about records that cannot be read.
     unchecked: Vec<Finding>,
     /// The timelines whose record nothing signed confirms.
@@ -36,13 +38,13 @@ impl ArchiveHeaders {
     ///
     /// # Errors
     /// Fails if the storage backend is unreachable or the archive cannot be listed.
-    pub(crate) async fn read(
+    pub async fn read(
         repository: &Repository,
         cluster: &ClusterName,
     ) -> Result<Self, RepositoryError> {
         let mut loader = BackupCacheLoader::new(repository, cluster, DateTime::<Utc>::MIN_UTC);
         let mut headers = Self::default();
-        for mut timeline in loader.survey(ClusterBackupCache::all_segments).await? {
+        for mut timeline in survey_segments(&mut loader, ClusterBackupCache::all_segments).await? {
             let (id, cache) = (timeline.record.timeline, &loader.cache);
             headers.set_aside_unavailable(cache, id, &mut timeline.segments);
             timeline.lost.take_if(|_| cache.unavailable_records().any(|(other, _)| other == id));
@@ -64,7 +66,7 @@ impl ArchiveHeaders {
     }
 
     /// Returns the segments of all timelines and forks, except for the unavailable ones.
-    pub(crate) fn segments(&self) -> impl Iterator<Item = (TimelineId, &SurveyedSegment)> {
+    pub fn segments(&self) -> impl Iterator<Item = (TimelineId, &SurveyedSegment)> {
         let in_timelines = self.timelines.iter().flat_map(|timeline| {
             timeline.segments.iter().map(|segment| (timeline.record.timeline, segment))
         });
@@ -72,7 +74,7 @@ impl ArchiveHeaders {
     }
 
     /// Returns the problems that the headers and the list of snapshots show.
-    pub(crate) fn findings(&self, snapshots: &[SnapshotId]) -> Vec<Finding> {
+    pub fn findings(&self, snapshots: &[SnapshotId]) -> Vec<Finding> {
         let mut findings = header_findings(&self.timelines, snapshots, &self.unavailable);
         findings.extend(self.forked.iter().filter_map(|(_, it)| damaged_header_finding(it)));
         findings.extend(self.unchecked.iter().cloned());

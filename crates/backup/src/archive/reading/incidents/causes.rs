@@ -12,7 +12,8 @@ const MAX_DEPENDENT_DELAY: TimeDelta = TimeDelta::hours(1);
 
 /// Something that objects belong to.
 #[derive(PartialEq, Eq, Hash)]
-pub(crate) enum Parent {
+pub enum Parent {
+    /// A namespace, by its name.
     Namespace(String),
     /// A CRD, by its full resource name.
     Definition(String),
@@ -52,7 +53,7 @@ pub(super) fn find_causes(removals: &[Removal]) -> Vec<Option<usize>> {
 }
 
 /// Returns what an object belongs to. Without its `facts`, it may belong to any release.
-pub(crate) fn parents_of(object: &ObjectKey<'_>, facts: Option<&KeyFacts>) -> Vec<Parent> {
+pub fn parents_of(object: &ObjectKey<'_>, facts: Option<&KeyFacts>) -> Vec<Parent> {
     let mut parents = Vec::new();
     parents.extend(object.namespace.map(|name| Parent::Namespace(name.to_owned())));
     if object.group.is_some() {
@@ -70,7 +71,7 @@ pub(crate) fn parents_of(object: &ObjectKey<'_>, facts: Option<&KeyFacts>) -> Ve
 }
 
 /// Returns what an object is to others. `release` is the Helm release that ends with it.
-pub(crate) fn roles_of(
+pub fn roles_of(
     object: &ObjectKey<'_>,
     facts: Option<&KeyFacts>,
     release: Option<String>,

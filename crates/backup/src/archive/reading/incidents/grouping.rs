@@ -20,26 +20,26 @@ use super::removals::{Removal, Removals, recorded_release};
 /// The minimum number of keys in a mass deletion that does not include a namespace.
 pub(super) const MASS_DELETION_THRESHOLD: usize = 10;
 /// The longest pause between two deletions of a script or controller in one namespace.
-pub(crate) const MAX_GAP_WITHIN_NAMESPACE: TimeDelta = TimeDelta::seconds(10);
+pub const MAX_GAP_WITHIN_NAMESPACE: TimeDelta = TimeDelta::seconds(10);
 /// The longest pause between two requests of one command. client-go sends five a second.
-pub(crate) const MAX_GAP_WITHIN_COMMAND: TimeDelta = TimeDelta::seconds(1);
+pub const MAX_GAP_WITHIN_COMMAND: TimeDelta = TimeDelta::seconds(1);
 /// The longest time between the deletion of a PersistentVolumeClaim and the deletion of its volume
 /// by the provisioner.
 const MAX_VOLUME_RECLAIM_DELAY: TimeDelta = TimeDelta::minutes(5);
 
 /// One command's deletions, with all that they caused.
 #[derive(Debug)]
-pub(crate) struct Incident<'r> {
+pub struct Incident<'r> {
     /// The first change of the first request.
-    pub(crate) start: ArchivedChange,
+    pub start: ArchivedChange,
     /// Whether `start` is only known to precede the incident, because removals were dropped.
-    pub(crate) is_cut: bool,
+    pub is_cut: bool,
     /// The removals, in the order in which they started.
-    pub(crate) members: Vec<Member<'r>>,
+    pub members: Vec<Member<'r>>,
     /// The PersistentVolumes that followed their claims.
-    pub(crate) reclaimed_volumes: Vec<&'r Removal>,
+    pub reclaimed_volumes: Vec<&'r Removal>,
     /// The namespaces, CRDs and Helm releases that were deleted as a whole.
-    pub(crate) wholes: Vec<&'r Removal>,
+    pub wholes: Vec<&'r Removal>,
     /// Whether only routinely deleted kinds were requested, such as pods.
     pub(crate) has_routine_kinds: bool,
     /// The time of the last request.
@@ -48,15 +48,16 @@ pub(crate) struct Incident<'r> {
 
 /// A removal within an incident.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Member<'r> {
-    pub(crate) removal: &'r Removal,
+pub struct Member<'r> {
+    /// The deletion of the key.
+    pub removal: &'r Removal,
     /// The removal that was requested: this one, or the one that caused it.
-    pub(crate) root: &'r Removal,
+    pub root: &'r Removal,
 }
 
 impl Member<'_> {
     /// Returns the change before which the key still had its last value.
-    pub(crate) fn request(&self) -> ArchivedChange {
+    pub fn request(&self) -> ArchivedChange {
         if self.removal.created > Some(self.root.start.revision) {
             return self.removal.start;
         }
@@ -101,7 +102,7 @@ impl<'r> Incident<'r> {
     }
 
     /// Returns `true` if leases or controllers explain every request.
-    pub(crate) fn is_routine(&self) -> bool {
+    pub fn is_routine(&self) -> bool {
         let is_routine = |root: &Removal| {
             let is_old_release = root.uninstalled_release().is_none()
                 && root.object().is_some_and(|object| recorded_release(&object).is_some());
@@ -132,7 +133,7 @@ impl<'r> Incident<'r> {
 
 /// Returns the incidents that removed selected keys, in the order in which they started. They have
 /// the selected removals, and those that a selected one caused.
-pub(crate) fn find_incidents<'r>(
+pub fn find_incidents<'r>(
     removals: &'r Removals,
     is_selected: &dyn Fn(&[u8]) -> bool,
 ) -> Vec<Incident<'r>> {
@@ -168,7 +169,7 @@ pub(crate) fn find_incidents<'r>(
 
 /// Returns `true` if the members were joined across a pause of unknown length: that after a request
 /// which was received late.
-pub(crate) fn may_be_several_commands(members: &[Member<'_>], removals: &Removals) -> bool {
+pub fn may_be_several_commands(members: &[Member<'_>], removals: &Removals) -> bool {
     let last_request = members.iter().map(|member| member.root.start.revision).max();
     members.iter().any(|Member { root, .. }| {
         let is_followed = root.is_start_inferred || Some(root.start.revision) < last_request;

@@ -21,41 +21,45 @@ const MAX_REMOVALS: usize = 1_000_000;
 
 /// The deletion of one key.
 #[derive(Debug, Clone)]
-pub(crate) struct Removal {
-    pub(crate) key: Vec<u8>,
+pub struct Removal {
+    /// The etcd key.
+    pub key: Vec<u8>,
     /// The update that marked the object for deletion, or else the removal itself.
-    pub(crate) start: ArchivedChange,
+    pub start: ArchivedChange,
     /// Whether only its time suggests that `start` belongs to this deletion.
     pub(crate) is_start_inferred: bool,
     /// The removal, or the last update of an object that is still terminating.
-    pub(crate) last: ArchivedChange,
+    pub last: ArchivedChange,
     pub(crate) is_finished: bool,
     /// What the last value showed. A deletion has no value, so this is unknown unless the key was
     /// written within the scanned period.
-    pub(crate) facts: Option<Box<KeyFacts>>,
+    pub facts: Option<Box<KeyFacts>>,
     /// The last write before the deletion began, if it lies within the scanned period.
-    pub(crate) written: Option<Revision>,
+    pub written: Option<Revision>,
     /// The creation of the key, if it lies within the scanned period.
     pub(crate) created: Option<Revision>,
 }
 
 /// The parts of a value that link its deletion to others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct KeyFacts {
+pub struct KeyFacts {
     pub(crate) uid: String,
     /// The UIDs of the object's owners.
-    pub(crate) owners: Vec<String>,
+    pub owners: Vec<String>,
     /// The Helm release that installed the object, as `NAMESPACE/NAME`.
-    pub(crate) release: Option<String>,
+    pub release: Option<String>,
     /// The claim of a PersistentVolume.
-    pub(crate) claim: Option<Box<Reference>>,
-    pub(crate) has_lease: bool,
+    pub claim: Option<Box<Reference>>,
+    /// Whether the key was attached to a lease.
+    pub has_lease: bool,
     /// Whether the object is known not to have the selected labels.
-    pub(crate) lacks_labels: bool,
+    pub lacks_labels: bool,
 }
 
 impl KeyFacts {
-    pub(crate) fn new(metadata: &Metadata, lease: i64, selected: Option<&LabelSelector>) -> Self {
+    /// Takes the facts from an object's metadata. `selected` are the labels that the user asked
+    /// for.
+    pub fn new(metadata: &Metadata, lease: i64, selected: Option<&LabelSelector>) -> Self {
         Self {
             uid: metadata.uid.clone(),
             owners: metadata.owners.iter().map(|owner| owner.uid.clone()).collect(),
@@ -67,7 +71,7 @@ impl KeyFacts {
     }
 
     /// Returns `true` if a lease or a controller ends the key's life in a healthy cluster.
-    pub(crate) const fn is_short_lived(&self) -> bool {
+    pub const fn is_short_lived(&self) -> bool {
         self.has_lease || !self.owners.is_empty()
     }
 }
@@ -78,7 +82,7 @@ impl Removal {
     }
 
     /// Returns `true` if a healthy cluster routinely deletes keys like this one.
-    pub(crate) fn is_routine_kind(&self) -> bool {
+    pub fn is_routine_kind(&self) -> bool {
         Role::of(&self.key).is_routinely_deleted()
     }
 
@@ -108,15 +112,15 @@ impl Removal {
 
 /// The removals in one uninterrupted stretch of the archive.
 #[derive(Debug, Default)]
-pub(crate) struct Removals {
+pub struct Removals {
     /// The removals, in the order in which they started.
-    pub(crate) all: Vec<Removal>,
+    pub all: Vec<Removal>,
     /// The keys that were written after their last removal, or have none.
-    pub(crate) rewritten: HashSet<Vec<u8>>,
+    pub rewritten: HashSet<Vec<u8>>,
     /// The revisions that were received late, so that their times are only upper bounds.
     pub(crate) late: HashSet<Revision>,
     /// The start of the first removal, if the oldest ones were dropped to limit memory.
-    pub(crate) dropped_since: Option<ArchivedChange>,
+    pub dropped_since: Option<ArchivedChange>,
 }
 
 /// What the changes so far show of a key that exists.
@@ -133,7 +137,7 @@ struct LiveKey {
 
 /// Collects the removals from the changes of one stretch.
 #[derive(Default)]
-pub(crate) struct RemovalTracker {
+pub struct RemovalTracker {
     labels: Option<LabelSelector>,
     live: HashMap<Vec<u8>, LiveKey>,
     /// For each namespace, the first and last change of its current run of closely spaced changes.
@@ -146,7 +150,8 @@ impl RemovalTracker {
         Self { labels, ..Self::default() }
     }
 
-    pub(crate) fn add(&mut self, change: ScannedChange) {
+    /// Follows the next change, in the order of the archive.
+    pub fn add(&mut self, change: ScannedChange) {
         if change.is_late {
             self.removals.late.insert(change.id.revision);
         }
@@ -233,7 +238,7 @@ impl RemovalTracker {
     }
 
     /// Returns the removals, including those of the objects that are still terminating.
-    pub(crate) fn finish(self) -> Removals {
+    pub fn finish(self) -> Removals {
         let mut removals = self.removals;
         for (key, LiveKey { facts, written, created, marks, .. }) in self.live {
             if let Some((start, last)) = marks {
@@ -296,7 +301,7 @@ fn namespace_of<'k>(object: &ObjectKey<'k>) -> Option<&'k str> {
 }
 
 /// Returns the release, as `NAMESPACE/NAME`, if the object is Helm's record of a revision.
-pub(crate) fn recorded_release(object: &ObjectKey<'_>) -> Option<String> {
+pub fn recorded_release(object: &ObjectKey<'_>) -> Option<String> {
     if object.group.is_some() || !matches!(object.resource, "secrets" | "configmaps") {
         return None;
     }

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use etcdr_restore_engine::kubernetes::{ObjectKey, PREFIXES};
-
-use crate::support::key_prefix::resource_kind_prefix;
+use etcdr_setup::support::key_prefix::resource_kind_prefix;
 
 /// The maximum number of per-namespace prefixes. Above it, one prefix per resource is used instead.
 const MAX_NAMESPACED_PREFIXES: usize = 16;

@@ -1,12 +1,12 @@
 //! Reads the last recovery point of each live etcd cluster, if several share the cluster name.
 
+use etcdr_backup::archive::Finder;
 use etcdr_schemas::ClusterId;
 use etcdr_schemas::manifest::{Manifest, Member};
 use etcdr_schemas::report::RecoverPoint;
+use etcdr_setup::support::peer_addresses::PeerAddresses;
 
 use super::AvailableBackups;
-use crate::archive::Finder;
-use crate::support::peer_addresses::PeerAddresses;
 
 /// One of several etcd clusters that are being backed up under one cluster name.
 #[derive(Debug, Clone)]

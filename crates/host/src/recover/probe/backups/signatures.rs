@@ -1,13 +1,13 @@
 //! Checks the backups of a recovery against the public keys beside the key files.
 
+use etcdr_backup::archive::Finder;
+use etcdr_backup::lookup::Query;
+use etcdr_platform::member::LocalMember;
 use etcdr_repository::{SnapshotName, VerifyingRepository};
 use etcdr_schemas::{NoticeKind, SnapshotId};
 
 use super::AvailableBackups;
 use crate::Error;
-use crate::archive::Finder;
-use crate::lookup::Query;
-use crate::platform::member::LocalMember;
 use crate::recover::context::Context;
 use crate::recover::request::{Action, Request};
 
