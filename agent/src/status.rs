@@ -27,7 +27,7 @@ mod restorable;
 mod state;
 mod upkeep;
 
-pub use health::health;
+use health::health;
 pub(crate) use health::summarize_data_loss;
 pub use upkeep::KnownUpkeep;
 

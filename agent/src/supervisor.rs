@@ -303,7 +303,7 @@ impl SupervisorLoop {
         next: impl Into<Message>,
         etcd_pid: Option<i32>,
     ) {
-        let (next, next_parts) = next.into().into_fields();
+        let next: Message = next.into();
         debug_assert!(self.phase.may_become(phase), "{:?} to {phase:?}", self.phase);
         self.phase = phase;
 
@@ -311,9 +311,15 @@ impl SupervisorLoop {
         if self.last_status != status_line {
             match phase {
                 NodePhase::Resting => {
-                    tracing::error!(why, next, "supervisor needs manual intervention");
+                    tracing::error!(
+                        why,
+                        next = next.to_string(),
+                        "supervisor needs manual intervention"
+                    );
                 }
-                NodePhase::Waiting => tracing::warn!(why, next, "supervisor will retry"),
+                NodePhase::Waiting => {
+                    tracing::warn!(why, next = next.to_string(), "supervisor will retry")
+                }
                 _ => tracing::info!(phase = phase.name(), why, "supervisor status changed"),
             }
         }
@@ -323,7 +329,6 @@ impl SupervisorLoop {
             phase,
             why: why.to_owned(),
             next,
-            next_parts,
             since: (self.supervisor.clock)(),
             etcdr_pid: std::process::id(),
             etcd_pid,

@@ -9,7 +9,7 @@ use etcdr_agent::configuration;
 use etcdr_platform::systemd::units::unit_using_port;
 use etcdr_repository::{Identities, StoreWatch};
 use etcdr_schemas::config::{self, Config, Problem, ResolveConfigError, Runner};
-use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
+use etcdr_schemas::{Diagnosis, ExitCode, Notice, NoticeKind, Subcommand, message};
 use etcdr_setup::found_keys::find_public_keys;
 use etcdr_setup::settings::Settings;
 
@@ -128,11 +128,12 @@ fn check_owner(path: &Path) -> Result<(), CliError> {
         let path = context::absolute_path(path).unwrap_or_else(|_| path.to_owned());
         return Err(CliError {
             what: format!("cannot use the configuration file {}: {cause}", path.display()),
-            safe: "Nothing was changed.".into(),
-            next: "If you trust that file, pass its path to --config. Otherwise, pass your own \
-                   file, or --config /dev/null."
-                .into(),
-            code: ExitCode::Config,
+            diagnosis: Diagnosis::permanent(
+                ExitCode::Config,
+                "Nothing was changed.",
+                "If you trust that file, pass its path to --config. Otherwise, pass your own \
+                   file, or --config /dev/null.",
+            ),
         });
     }
     Ok(())
@@ -236,13 +237,15 @@ fn invalid_flag_error(problems: &[Problem]) -> CliError {
 fn config_not_found_error() -> CliError {
     CliError {
         what: "no configuration file found".into(),
-        safe: "Nothing was changed.".into(),
-        next: message![
-            "Pass --config FILE or set ETCDR_CONFIG. To get started, run ",
-            Subcommand::ConfigExample,
-            "."
-        ],
-        code: ExitCode::Config,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Config,
+            "Nothing was changed.",
+            message![
+                "Pass --config FILE or set ETCDR_CONFIG. To get started, run ",
+                Subcommand::ConfigExample,
+                "."
+            ],
+        ),
     }
 }
 
@@ -251,14 +254,16 @@ pub(crate) fn invalid_config_error(path: &Path, problems: &[Problem]) -> CliErro
     let lines: Vec<String> = problems.iter().map(ToString::to_string).collect();
     CliError {
         what: format!("invalid configuration in {}: {}", path.display(), lines.join("; ")),
-        safe: "Nothing was changed.".into(),
-        next: message![
-            "Correct these settings. Run ",
-            Subcommand::ConfigCheck,
-            " for details, or ",
-            Subcommand::ConfigExample,
-            " to list all settings. To ignore the file, pass --config /dev/null."
-        ],
-        code: ExitCode::Config,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Config,
+            "Nothing was changed.",
+            message![
+                "Correct these settings. Run ",
+                Subcommand::ConfigCheck,
+                " for details, or ",
+                Subcommand::ConfigExample,
+                " to list all settings. To ignore the file, pass --config /dev/null."
+            ],
+        ),
     }
 }

@@ -24,29 +24,26 @@ use crate::typed_flags::{self, TypedFlag};
 pub(crate) struct CliError {
     /// The description of the problem, printed after `error:`.
     pub(crate) what: String,
-    /// The statement of which data is unaffected, printed after `safe:`.
-    pub(crate) safe: Cow<'static, str>,
-    /// The advice for the user, printed after `next:`.
-    pub(crate) next: Message,
-    /// The exit code of the process.
-    pub(crate) code: ExitCode,
+    /// The exit code, what is safe and what to do next.
+    pub(crate) diagnosis: Diagnosis,
 }
 
 impl CliError {
     /// Creates an error for an invalid command line, with `next` as the advice.
     pub(crate) fn usage(what: impl Into<String>, next: impl Into<Message>) -> Self {
-        Self {
-            what: what.into(),
-            safe: "Nothing was changed.".into(),
-            next: next.into(),
-            code: ExitCode::Usage,
-        }
+        let diagnosis = Diagnosis::permanent(ExitCode::Usage, "Nothing was changed.", next);
+        Self { what: what.into(), diagnosis }
+    }
+
+    /// Replaces the exit code.
+    pub(crate) fn with_code(self, code: ExitCode) -> Self {
+        Self { diagnosis: Diagnosis { code, ..self.diagnosis }, ..self }
     }
 }
 
 impl Diagnose for CliError {
     fn diagnosis(&self) -> Diagnosis {
-        Diagnosis::permanent(self.code, self.safe.clone(), self.next.clone())
+        self.diagnosis.clone()
     }
 }
 
@@ -54,10 +51,11 @@ impl Diagnose for CliError {
 pub(crate) fn internal_error() -> CliError {
     CliError {
         what: "internal error; see the log line above for details".to_owned(),
-        safe: "None of the snapshots listed in the repository was modified or left incomplete."
-            .into(),
-        next: "Report this bug, and include that log line.".into(),
-        code: ExitCode::Failed,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Failed,
+            "None of the snapshots listed in the repository was modified or left incomplete.",
+            "Report this bug, and include that log line.",
+        ),
     }
 }
 
@@ -178,13 +176,11 @@ pub(crate) fn exit_code_for_error(error: &Failure) -> ExitCode {
 /// Builds the report for `error`: what happened, what is safe and what to do next.
 pub(crate) fn build_error_report(error: &Failure, flags: &[TypedFlag]) -> ErrorReport {
     let diagnosis = &error.diagnosis;
-    let advice = typed_flags::add_to_commands(as_sentence(&diagnosis.next.clone()), flags);
-    let (next, next_parts) = advice.into_fields();
+    let next = typed_flags::add_to_commands(as_sentence(&diagnosis.next), flags);
     ErrorReport {
         error: error.to_string(),
         safe: text_as_sentence(&diagnosis.safe),
         next,
-        next_parts,
         exit_code: diagnosis.code as u8,
     }
 }
@@ -278,10 +274,7 @@ mod tests {
 
         for (advice, expected) in cases {
             let report = build_error_report(&CliError::usage("failed", advice).into(), &flags);
-            assert_eq!(report.next, expected);
-            if !report.next_parts.is_empty() {
-                assert_eq!(Message::from_iter(report.next_parts).to_string(), expected);
-            }
+            assert_eq!(report.next.to_string(), expected);
         }
     }
 

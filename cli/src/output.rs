@@ -152,7 +152,7 @@ pub(crate) fn print_notice(notice: &Notice) {
         NoticeLevel::Warning => "warning",
         NoticeLevel::Note => "note",
     };
-    let message = typed_flags::add_to_commands(notice.message(), typed_flags::recorded());
+    let message = typed_flags::add_to_commands(notice.text.clone(), typed_flags::recorded());
     print_stderr(format!("{label}: {message}"));
 }
 

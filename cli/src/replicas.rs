@@ -3,7 +3,7 @@
 use etcdr_backup::lookup::replicas::{self, SecondarySnapshots};
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::{
-    ClusterName, ExitCode, Message, SnapshotId, Subcommand, SuggestedCommand, message,
+    ClusterName, Diagnosis, ExitCode, Message, SnapshotId, Subcommand, SuggestedCommand, message,
 };
 
 use crate::exit::{self, CliError};
@@ -44,7 +44,8 @@ pub(crate) async fn with_replica_hint(
         let next =
             format!("The backups start at {time}. For the oldest recovery point, pass {oldest}.");
         let (safe, code) = (report.safe.into(), ExitCode::NotCovered);
-        return CliError { what: report.error, safe, next: next.into(), code }.into();
+        return CliError { what: report.error, diagnosis: Diagnosis::permanent(code, safe, next) }
+            .into();
     }
 
     let recoverable_codes =
@@ -69,8 +70,8 @@ pub(crate) async fn with_replica_hint(
     let advice = advice
         .into_iter()
         .fold(Message::default(), |joined, sentence| joined.then(sentence).then(" "));
-    let next = advice.then(Message::from_fields(&report.next, &report.next_parts));
-    CliError { what: report.error, safe: report.safe.into(), next, code }.into()
+    let next = advice.then(report.next);
+    CliError { what: report.error, diagnosis: Diagnosis::permanent(code, report.safe, next) }.into()
 }
 
 /// Returns the oldest snapshot, if `name` is a time before it and there is no other repository.

@@ -3,9 +3,8 @@
 //! Libraries build a [`Message`] with [`message!`](crate::message!). The command line and the
 //! status page render it, and adapt its commands without searching the text.
 //!
-//! JSON reports store a message in two fields: the rendered string, such as `next`, and its parts,
-//! such as `next_parts`. [`Message::into_fields`] produces both, and [`Message::from_fields`] reads
-//! them.
+//! Every value that has a text or advice holds it as a message. Only its JSON has two fields: the
+//! rendered string, such as `next`, and its parts, such as `next_parts`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -14,6 +13,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 mod command;
+pub(crate) mod json;
 
 pub use command::{Subcommand, SuggestedCommand, quote};
 
@@ -55,7 +55,7 @@ impl Message {
     }
 
     /// Reads a message from its two fields. The result always renders as `text`: parts that are
-    /// missing, as in the JSON of an older version, or that render differently are ignored.
+    /// missing, or that render differently, are ignored.
     #[must_use]
     pub fn from_fields(text: &str, parts: &[MessagePart]) -> Self {
         let message = Self(parts.to_vec());
@@ -64,9 +64,23 @@ impl Message {
 
     /// Returns the rendered string and the parts. Plain text has no parts.
     #[must_use]
-    pub fn into_fields(self) -> (String, Vec<MessagePart>) {
+    pub fn to_fields(&self) -> (String, Vec<MessagePart>) {
         let is_plain = self.0.iter().all(|part| matches!(part, MessagePart::Text(_)));
-        (self.to_string(), if is_plain { Vec::new() } else { self.0 })
+        (self.to_string(), if is_plain { Vec::new() } else { self.0.clone() })
+    }
+
+    /// Reads a text that quotes `commands` in backticks, in this order. The result always renders
+    /// as `text`.
+    pub fn with_commands(text: &str, commands: impl IntoIterator<Item = SuggestedCommand>) -> Self {
+        let mut message = Self::default();
+        let mut rest = text;
+        for command in commands {
+            if let Some((before, after)) = rest.split_once(&format!("`{command}`")) {
+                message = message.then(before.to_owned()).then(command);
+                rest = after;
+            }
+        }
+        message.then(rest.to_owned())
     }
 
     /// Appends text, a command or another message.

@@ -9,7 +9,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::message::{Message, MessagePart};
+use crate::message::Message;
+use crate::message::json::{TextFields, describe_text};
 
 mod kinds;
 mod unevaluated;
@@ -25,10 +26,9 @@ pub struct Notice {
     /// Whether the notice is a warning or a note.
     pub level: NoticeLevel,
     /// The message for the user. Its wording may change.
-    pub text: String,
-    /// `text` split into text, code and commands; absent if it is plain text.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub text_parts: Vec<MessagePart>,
+    #[serde(flatten, with = "TextFields")]
+    #[schemars(transform = describe_text)]
+    pub text: Message,
     /// The data that the warning is about, which a restore's report lists in a field of its own.
     #[serde(skip)]
     pub unevaluated: Option<Box<Unevaluated>>,
@@ -47,12 +47,10 @@ pub enum NoticeLevel {
 impl NoticeKind {
     /// Creates a notice of this kind.
     pub fn with(self, message: impl Into<Message>) -> Notice {
-        let (text, text_parts) = message.into().into_fields();
         Notice {
             code: self.code().to_owned(),
             level: self.level(),
-            text,
-            text_parts,
+            text: message.into(),
             unevaluated: None,
         }
     }
@@ -71,12 +69,6 @@ impl Notice {
         self.level == NoticeLevel::Warning
     }
 
-    /// Returns `text` as a message with structured commands.
-    #[must_use]
-    pub fn message(&self) -> Message {
-        Message::from_fields(&self.text, &self.text_parts)
-    }
-
     /// Raises the level to a warning.
     #[must_use]
     pub fn into_warning(self) -> Self {
@@ -86,8 +78,7 @@ impl Notice {
     /// Inserts `prefix` before the text.
     #[must_use]
     pub fn prefixed(self, prefix: impl Into<Message>) -> Self {
-        let (text, text_parts) = prefix.into().then(self.message()).into_fields();
-        Self { text, text_parts, ..self }
+        Self { text: prefix.into().then(self.text), ..self }
     }
 }
 
@@ -165,7 +156,7 @@ pub trait TextField {
 impl TextField for Vec<String> {
     fn from_notices(notices: &[Notice], level: NoticeLevel) -> Self {
         let matching = notices.iter().filter(|notice| notice.level == level);
-        matching.map(|notice| notice.text.clone()).collect()
+        matching.map(|notice| notice.text.to_string()).collect()
     }
 }
 
@@ -186,7 +177,7 @@ pub fn reconcile(notices: &[Notice], fields: &[(NoticeLevel, &[String])]) -> Vec
 
     for notice in notices {
         if let Some((_, texts)) = pending.iter_mut().find(|(level, _)| *level == notice.level)
-            && texts.next_if_eq(&&notice.text).is_some()
+            && texts.next_if_eq(&&notice.text.to_string()).is_some()
         {
             reconciled.push(notice.clone());
         }

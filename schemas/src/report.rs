@@ -6,7 +6,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::MessagePart;
+use crate::Message;
+use crate::message::json::{NextFields, describe_text};
 
 mod audit;
 mod clusters;
@@ -250,10 +251,9 @@ pub struct ErrorReport {
     /// What the failure left unchanged or intact.
     pub safe: String,
     /// The recommended next step.
-    pub next: String,
-    /// `next` split into text, code and commands; absent if it is plain text.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub next_parts: Vec<MessagePart>,
+    #[serde(flatten, with = "NextFields")]
+    #[schemars(transform = describe_text)]
+    pub next: Message,
     /// The exit code.
     pub exit_code: u8,
 }

@@ -153,7 +153,7 @@ impl Diagnose for Error {
 /// Converts an error to a gRPC status, with its diagnosis in the status details.
 pub(super) fn to_grpc_status(error: &dyn Diagnose) -> Status {
     let Diagnosis { permanent, code, safe, next } = error.diagnosis();
-    let (next, next_parts) = next.into_fields();
+    let (next, next_parts) = next.to_fields();
     let failure = pb::Failure {
         safe: safe.into_owned(),
         next,

@@ -145,7 +145,7 @@ fn cluster_rows(cluster: &ClusterStatus, upkeep: Upkeep, now: DateTime<Utc>) -> 
             } }
         }
         @for note in cluster.notices.iter().filter(|notice| !notice.is_warning()) {
-            tr.more { td.soft colspan="9" { (message_text(&note.message())) } }
+            tr.more { td.soft colspan="9" { (message_text(&note.text)) } }
         }
     }
 }

@@ -33,7 +33,7 @@ pub(super) fn health_card(report: &StatusReport, health: &Health) -> Html {
     html! {
         section.head.(health_css_class(health)) {
             p.health { (health.title) }
-            @if is_urgent { p.what { (message_text(&health.message())) } }
+            @if is_urgent { p.what { (message_text(&health.text)) } }
             div.loss {
                 h2 { "Potential data loss if etcd were destroyed now" }
                 div.row { p.age { (loss.amount) } p.soft { (loss.explanation) } }
@@ -58,7 +58,7 @@ fn advice(health: &Health) -> Html {
         @if let Some(command) = &health.command {
             dt { "Suggested command" } dd { code { (command) } }
         }
-        @if !health.next.is_empty() { dt { "What to do" } dd { (message_text(&health.advice())) } }
+        @if !health.next.is_empty() { dt { "What to do" } dd { (message_text(&health.next)) } }
     }
 }
 
@@ -180,12 +180,12 @@ fn warning_item(warning: &StatusWarning, now: DateTime<Utc>) -> Html {
     html! {
         li class=(class) {
             span.pill { (label) }
-            strong { (message_text(&warning.message())) } " "
+            strong { (message_text(&warning.text)) } " "
             span.soft {
                 @if seconds < 5 { "just now" } @else { "active for " (span(seconds)) }
                 @if warning.count > 1 { ", seen " (warning.count) " times" }
             }
-            p { (message_text(&warning.advice())) }
+            p { (message_text(&warning.next)) }
         }
     }
 }

@@ -60,7 +60,7 @@ pub(super) fn message_text(message: &Message) -> Html {
 }
 
 pub(super) fn notes(notes: &[Notice]) -> Html {
-    html! { @for note in notes { p.soft.note { "Note: " (message_text(&note.message())) } } }
+    html! { @for note in notes { p.soft.note { "Note: " (message_text(&note.text)) } } }
 }
 
 /// Renders a table that scrolls on a narrow screen. Each column has a title and a CSS class.

@@ -12,7 +12,6 @@ use maud::{Html, html};
 use super::html::{PageKind, document, notes, or_dash, table, tone};
 use super::{changes, chart, headline};
 use crate::format::{moment, relative, span, stored_size, upkeep_run};
-use crate::status::health;
 
 /// The maximum number of rows in the tables of snapshots and breaks.
 const MAX_ROWS: usize = 20;
@@ -22,7 +21,7 @@ const MAX_MEMBER_ERRORS: usize = 3;
 /// lineages.
 #[must_use]
 pub fn render(report: &StatusReport, breaks: &[BreakReport]) -> String {
-    let health = report.health.clone().unwrap_or_else(|| health(report, None));
+    let health = &report.health;
     let body = html! {
         header {
             h1 { "etcdr · " (report.cluster) }
@@ -31,8 +30,8 @@ pub fn render(report: &StatusReport, breaks: &[BreakReport]) -> String {
             span { "version " (report.version) }
             span { "started " (relative(report.started_at, report.at)) }
         }
-        (headline::health_card(report, &health))
-        (headline::warnings(report, &health))
+        (headline::health_card(report, health))
+        (headline::warnings(report, health))
         div.cards {
             (repository_card(report))
             (verification_card(report))

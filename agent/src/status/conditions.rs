@@ -84,8 +84,6 @@ impl WarningKind {
         text: Message,
         advice: Message,
     ) -> StatusWarning {
-        let (text, text_parts) = text.into_fields();
-        let (next, next_parts) = advice.into_fields();
         StatusWarning {
             code: self.code.to_owned(),
             urgent: self.is_urgent,
@@ -93,9 +91,7 @@ impl WarningKind {
             last: now,
             count: 1,
             text,
-            text_parts,
-            next,
-            next_parts,
+            next: advice,
         }
     }
 

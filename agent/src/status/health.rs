@@ -7,6 +7,7 @@ use std::fmt;
 
 use chrono::{DateTime, Duration, Utc};
 use etcdr_backup::lookup::data_loss::{Backups, DataLoss, potential_data_loss};
+use etcdr_schemas::Message;
 use etcdr_schemas::report::{
     Health, HealthLevel, HealthState, NewestStatus, StatusReport, StatusWarning,
 };
@@ -20,8 +21,7 @@ const NEAR_TARGET_AGE_PERCENT: u64 = 80;
 /// Computes the overall health from a status report.
 ///
 /// `agent` is the address of the agent's admin API, for suggested commands that the agent must run.
-#[must_use]
-pub fn health(report: &StatusReport, agent: Option<&str>) -> Health {
+pub(super) fn health(report: &StatusReport, agent: Option<&str>) -> Health {
     let with_state = |warning| (health_state_for_warning(report, warning), Some(warning));
     let worst = report.warnings.iter().map(with_state).min_by_key(|(state, _)| *state);
     let (state, warning) = worst
@@ -30,26 +30,23 @@ pub fn health(report: &StatusReport, agent: Option<&str>) -> Health {
         .min_by_key(|(state, _)| *state)
         .unwrap_or((HealthState::Starting, None));
 
-    let message =
-        warning.map_or_else(|| describe_health_state(state, report).into(), StatusWarning::message);
-    let advice = warning.map(StatusWarning::advice).unwrap_or_default();
+    let (text, next) = match warning {
+        Some(warning) => (warning.text.clone(), warning.next.clone()),
+        None => (describe_health_state(state, report).into(), Message::default()),
+    };
     // A restored copy needs a decision, so no single command is the next step.
     let needs_decision = warning.is_some_and(|warning| warning.code == "cluster.ancestor_running");
     let command = suggest_command(state, report, agent)
-        .or_else(|| advice.commands().next().cloned())
+        .or_else(|| next.commands().next().cloned())
         .filter(|_| !needs_decision);
 
-    let (text, text_parts) = message.into_fields();
-    let (next, next_parts) = advice.into_fields();
     Health {
         state,
         level: health_level(state),
         title: health_title(state).to_owned(),
         text,
-        text_parts,
         loss: summarize_data_loss(report).to_string(),
         next,
-        next_parts,
         command: command.as_ref().map(ToString::to_string),
         suggested_command: command,
         code: warning.map(|warning| warning.code.clone()),

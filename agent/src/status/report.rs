@@ -8,7 +8,7 @@ use etcdr_repository::newest::{SKEW, compare_dates};
 use etcdr_repository::{Candidate, Lineages, Loss, SnapshotTime};
 use etcdr_schemas::lineage::BreakKind;
 use etcdr_schemas::report::{
-    CopyStatus, MemberStatus, NewestStatus, ScheduleStatus, StatusReport, StatusWarning,
+    CopyStatus, Health, MemberStatus, NewestStatus, ScheduleStatus, StatusReport, StatusWarning,
     StoreStatus, StoredStatus, UpkeepOutcome,
 };
 use etcdr_schemas::units::{Span, format_point_time};
@@ -73,7 +73,7 @@ pub(super) fn build_report(
         live_clusters: state.clusters_sharing_name(),
         started_at: agent.started_at,
         at: now,
-        health: None,
+        health: Health::default(),
         alive,
         ready: reasons.is_empty(),
         not_ready_codes: reasons.iter().map(|(code, _)| (*code).to_owned()).collect(),
@@ -159,7 +159,7 @@ fn add_warnings_and_health(
     });
     warnings.truncate(MAX_REPORTED_WARNINGS);
     let report = drop_outdated_quota_forecast(StatusReport { warnings, ..report });
-    StatusReport { health: Some(health(&report, agent.admin.as_deref())), ..report }
+    StatusReport { health: health(&report, agent.admin.as_deref()), ..report }
 }
 
 /// Returns the losses of data that still need attention: those before the newest snapshot, and the

@@ -328,7 +328,7 @@ impl ObservedState {
         if let Some(warning) = &saved.lineage
             && warning.is_warning()
         {
-            self.active_warnings.raise(&kinds::MULTIPLE_CLUSTERS, "", warning.message(), now);
+            self.active_warnings.raise(&kinds::MULTIPLE_CLUSTERS, "", warning.text.clone(), now);
         }
         if !saved.failed_over {
             self.snapshot_write_error = None;
@@ -364,7 +364,7 @@ impl ObservedState {
             self.active_warnings.raise_with_cause(
                 &kinds::SNAPSHOT_WARNING,
                 &notice.text,
-                notice.message(),
+                notice.text.clone(),
                 cause,
                 now,
             );

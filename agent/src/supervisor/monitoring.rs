@@ -101,7 +101,7 @@ impl SupervisorLoop {
         let data_warning = || {
             self.data_check_warning
                 .as_ref()
-                .map(|finding| (finding.message.clone(), finding.advice.clone().into()))
+                .map(|finding| (finding.message.clone(), finding.advice.clone()))
         };
         match warning.or_else(data_warning) {
             Some((message, advice)) => (format!("etcd is running, but {message}"), advice),

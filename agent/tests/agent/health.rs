@@ -216,7 +216,7 @@ fn most_severe_problem_determines_health_in_the_report_and_the_page() {
     for scenario in scenarios() {
         let name = scenario.name;
         let report = scenario.build_agent().report(noon());
-        let actual = report.health.clone().expect("it is said");
+        let actual = report.health.clone();
         assert_eq!(
             (actual.state, actual.level),
             (scenario.state, scenario.level),
@@ -229,10 +229,6 @@ fn most_severe_problem_determines_health_in_the_report_and_the_page() {
             actual.command.as_deref().unwrap_or_default().contains(command),
             "{name}: {actual:?}"
         );
-
-        // An older agent does not report its health, so clients must compute the same result.
-        let without_health = StatusReport { health: None, ..report.clone() };
-        assert_eq!(health(&without_health, Some("unix:///run/etcdr/agent.sock")), actual, "{name}");
 
         let page = pages::render(&report, &[]);
         assert!(page.contains(&format!("<title>{} · prod-eu", actual.title)), "{name}");
@@ -286,7 +282,7 @@ fn no_forecast_is_shown_while_etcd_refuses_writes() {
         assert!(text.contains("etcd is refusing writes") && text.contains("Writes refused"));
         assert!(!text.contains("min left") && !report.has_warning(&["quota.soon"]), "{text}");
         assert_eq!(report.quota.unwrap().seconds_left, Some(0));
-        assert_eq!(report.health.unwrap().command.unwrap(), "etcdr recover --reclaim-space");
+        assert_eq!(report.health.command.unwrap(), "etcdr recover --reclaim-space");
 
         status.apply(&Event::Alarms(Vec::new()), noon());
         let report = status.report(noon());
@@ -335,7 +331,7 @@ fn the_wording_of_a_warning_changes_neither_the_command_nor_the_markup() {
 
         let report = status.report(noon());
         let page = pages::render(&report, &[]);
-        let health = report.health.unwrap();
+        let health = report.health;
         assert_eq!(health.command.as_deref(), expected);
         assert_eq!(health.suggested_command.map(|command| command.to_string()), health.command);
         assert_eq!(page.contains("<code>etcdr audit</code>"), expected.is_some());
@@ -352,7 +348,7 @@ fn the_warning_about_a_missing_snapshot_keeps_its_typed_command() {
     status.apply(&Event::MissingSnapshotNotices(vec![notice.clone()]), noon());
 
     let warning = &status.report(noon()).warnings[0];
-    assert_eq!((warning.message(), warning.count), (notice.message(), 1));
+    assert_eq!((warning.text.clone(), warning.count), (notice.text.clone(), 1));
 }
 
 /// Returns an event for a change archive that is complete up to `seconds` before noon.
@@ -417,7 +413,7 @@ fn the_page_leads_with_the_age_of_the_newest_usable_recovery_point() {
         assert!(above.contains("<p class=\"health\">"), "{case}: the overall health comes first");
         assert!(!above.contains("<h2>") && !above.contains("<dl>"), "{case}: {above}");
 
-        let loss = report.health.unwrap().loss;
+        let loss = report.health.loss;
         assert!(loss.starts_with(amount) && loss.contains(basis), "{case}: {loss}");
     }
 }
@@ -433,7 +429,7 @@ fn agent_is_not_healthy_while_archiving_fails() {
         status.apply(&event, noon());
         let report = status.report(noon());
         assert!(!report.has_warning(&["stream.late"]));
-        assert_eq!(report.health.unwrap().state, expected);
+        assert_eq!(report.health.state, expected);
     }
 }
 
@@ -445,12 +441,12 @@ fn agent_is_not_healthy_while_it_lacks_the_secret_of_the_timeline() {
     for end in [ArchiveUpdate::Archived(joined), ArchiveUpdate::Off] {
         let status = healthy_agent();
         status.apply(&Event::Stream(ArchiveUpdate::Archived(waiting)), noon());
-        let health = status.report(noon()).health.unwrap();
+        let health = status.report(noon()).health;
         assert_eq!(health.state, State::Warning);
         assert_eq!(health.code.as_deref(), Some("stream.secret_unknown"));
 
         status.apply(&Event::Stream(end), noon());
-        assert_eq!(status.report(noon()).health.unwrap().state, State::OnTarget);
+        assert_eq!(status.report(noon()).health.state, State::OnTarget);
     }
 }
 
@@ -471,7 +467,7 @@ fn snapshot_does_not_prolong_a_condition_of_etcd() {
         assert!(status.report(noon()).has_warning(&["etcd.alarm"]));
 
         status.apply(&Event::Alarms(Vec::new()), noon());
-        assert_eq!(status.report(noon()).health.unwrap().state, expected, "{notice:?}");
+        assert_eq!(status.report(noon()).health.state, expected, "{notice:?}");
     }
 }
 
@@ -490,7 +486,7 @@ fn deleted_changes_no_longer_count_as_archived() {
 
 #[test]
 fn new_agent_is_starting_with_unknown_data_loss() {
-    let actual = new_agent("a").report(noon()).health.unwrap();
+    let actual = new_agent("a").report(noon()).health;
     assert_eq!((actual.state, actual.level), (State::Starting, Level::Warning));
     assert!(actual.loss.starts_with("unknown"), "{}", actual.loss);
 }

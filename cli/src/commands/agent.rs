@@ -11,7 +11,7 @@ use etcdr_agent::{AgentEnvironment, DrillProgram, Notice};
 use etcdr_node::SpawnOptions;
 use etcdr_platform::systemd::units::unit_using_port;
 use etcdr_schemas::config::Config;
-use etcdr_schemas::{ExitCode, file_watch};
+use etcdr_schemas::{Diagnosis, ExitCode, file_watch};
 use etcdr_setup::agent_state::DefaultStateDir;
 use etcdr_setup::settings::Settings;
 use etcdr_setup::support::stop::StopFlag;
@@ -210,9 +210,11 @@ pub(in crate::commands) fn reject_ignored_flags(matches: &ArgMatches) -> Result<
             "the agent does not accept {flag}: it reads its settings only from the configuration \
              file"
         ),
-        safe: "Nothing was started.".into(),
-        next: format!("Remove the flag, and set `{key}` in the configuration file.").into(),
-        code: ExitCode::Config,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Config,
+            "Nothing was started.",
+            format!("Remove the flag, and set `{key}` in the configuration file."),
+        ),
     })
 }
 

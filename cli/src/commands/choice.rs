@@ -5,7 +5,7 @@ use std::ffi::OsStr;
 use etcdr_backup::Error;
 use etcdr_backup::lookup::{Ambiguity, Choice, Lookup, NO_PUBLIC_KEY, Resolution, Unverified};
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::{ExitCode, Message, Subcommand, SuggestedCommand, message};
+use etcdr_schemas::{Diagnosis, ExitCode, Message, Subcommand, SuggestedCommand, message};
 use etcdr_setup::support::alternative::{Alternative, AlternativeKind, PinnedPoint};
 use etcdr_upkeep::exit_code;
 
@@ -57,9 +57,11 @@ pub(super) fn refuse_name(ambiguity: &Ambiguity, action: &str, line: &CommandLin
     output::print_notices(&ambiguity.unchecked, false);
     CliError {
         what: format!("cannot {action} `{}`: {}", ambiguity.name, ambiguity.causes()),
-        safe: "Nothing was changed.".into(),
-        next: list_choices(ambiguity, line),
-        code: ExitCode::NotCovered,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::NotCovered,
+            "Nothing was changed.",
+            list_choices(ambiguity, line),
+        ),
     }
     .into()
 }

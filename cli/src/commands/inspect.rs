@@ -7,7 +7,7 @@ use etcdr_recovery::{inspect, salvage};
 use etcdr_restore_engine::inspect::Options;
 use etcdr_schemas::report::WithAssumptions;
 use etcdr_schemas::report::inspect::{Form, InspectReport};
-use etcdr_schemas::{ExitCode, NoticeKind};
+use etcdr_schemas::{Diagnosis, ExitCode, NoticeKind};
 
 use crate::exit::CliError;
 use crate::failure::Result;
@@ -151,11 +151,12 @@ impl Args {
             Err(error) if has_repository && is_time => Err(error),
             _ => Err(CliError {
                 what: format!("no such file or directory: {}", self.target.display()),
-                safe: "Nothing was changed.".into(),
-                next: "Check the path. To inspect a stored snapshot, pass its name and \
-                    --repository."
-                    .into(),
-                code: ExitCode::Failed,
+                diagnosis: Diagnosis::permanent(
+                    ExitCode::Failed,
+                    "Nothing was changed.",
+                    "Check the path. To inspect a stored snapshot, pass its name and \
+                    --repository.",
+                ),
             }
             .into()),
         }

@@ -8,9 +8,9 @@ use chrono::{DateTime, Utc};
 use etcdr_repository::keys::{self, AgePair};
 use etcdr_repository::sign;
 use etcdr_restore_engine::{durable, outfile};
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::Period;
 use etcdr_schemas::report::KeygenReport;
+use etcdr_schemas::{Diagnosis, ExitCode};
 use etcdr_upkeep::keys::{drop_earlier_key, replace_signing_key};
 
 use super::rerun::require_clear_period;
@@ -244,9 +244,11 @@ fn write_all_or_none(dir: &Path, marker_name: &str, files: &[KeyFile<'_>]) -> Re
 
     remove_if_present([marker.clone()].into_iter()).map_err(|error| CliError {
         what: format!("cannot remove {}: {error}", marker.display()),
-        safe: "Existing keys are never overwritten.".into(),
-        next: "Check the disk before you use the new keys.".into(),
-        code: ExitCode::Failed,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Failed,
+            "Existing keys are never overwritten.",
+            "Check the disk before you use the new keys.",
+        ),
     })?;
 
     Ok(written.iter().map(|path| path.display().to_string()).collect())
@@ -292,9 +294,11 @@ fn remove_if_present(paths: impl Iterator<Item = PathBuf>) -> io::Result<()> {
 fn already_exists_error(path: &Path) -> CliError {
     CliError {
         what: format!("{} already exists", path.display()),
-        safe: "No files were written. Existing keys are never overwritten.".into(),
-        next: "Choose another directory with --dir.".into(),
-        code: ExitCode::Failed,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Failed,
+            "No files were written. Existing keys are never overwritten.",
+            "Choose another directory with --dir.",
+        ),
     }
 }
 

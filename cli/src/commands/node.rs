@@ -8,8 +8,8 @@ use std::time::Duration;
 use etcdr_agent::{DesiredState, Notice, Supervisor};
 use etcdr_node::{Error as NodeError, EtcdBinary, HelperProcess, SpawnOptions};
 use etcdr_recovery::node::etcd_settings::EtcdSettings;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::config::{NodeConfig, Problem};
+use etcdr_schemas::{Diagnosis, ExitCode};
 use etcdr_setup::settings::Settings;
 use etcdr_setup::support::stop::StopFlag;
 use sd_notify::NotifyState;
@@ -272,10 +272,11 @@ async fn locate_etcd(node: &NodeConfig) -> Result<EtcdBinary> {
             let located = EtcdBinary::locate(None, path.as_deref()).await;
             Ok(located.map_err(|error| CliError {
                 what: error.to_string(),
-                safe: "Nothing was started.".into(),
-                next: "Install etcd, or set node.etcd_bin_dir to the directory that contains it."
-                    .into(),
-                code: ExitCode::Config,
+                diagnosis: Diagnosis::permanent(
+                    ExitCode::Config,
+                    "Nothing was started.",
+                    "Install etcd, or set node.etcd_bin_dir to the directory that contains it.",
+                ),
             })?)
         }
         located => Ok(located?),

@@ -11,7 +11,7 @@ use etcdr_restore_engine::kubernetes::{
     AmbiguousKind, InvalidNames, LabelSelector, ObjectName, Selector,
 };
 use etcdr_schemas::report::UnreadRevisions;
-use etcdr_schemas::{ExitCode, Notice, NoticeKind, Subcommand, message};
+use etcdr_schemas::{Diagnosis, ExitCode, Notice, NoticeKind, Subcommand, message};
 use etcdr_setup::support::at_rest::EncryptionConfig;
 
 use super::choice::refuse_name;
@@ -286,9 +286,11 @@ pub(super) fn no_matching_keys_error(
             search.selector,
             similar_names_suffix(search)
         ),
-        safe: "Nothing was written.".into(),
-        next,
-        code: warn_about_unreadable_revisions(unread, ExitCode::Failed),
+        diagnosis: Diagnosis::permanent(
+            warn_about_unreadable_revisions(unread, ExitCode::Failed),
+            "Nothing was written.",
+            next,
+        ),
     }
 }
 
@@ -341,7 +343,7 @@ pub(super) fn read_encryption_config(path: Option<&Path>) -> Result<EncryptionCo
         let next = "Pass --encryption-config FILE, where FILE is the API server's \
             --encryption-provider-config file.";
         let what = format!("cannot read {}: {error}", path.display());
-        CliError { code: ExitCode::Key, ..CliError::usage(what, next) }
+        CliError::usage(what, next).with_code(ExitCode::Key)
     })
 }
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use chrono::{DateTime, Utc};
 use etcdr_repository::{InfoSignature, Recipients, Repository};
 use etcdr_schemas::report::{KnownRepository, RepositoryStateReport, SeenNewest};
-use etcdr_schemas::{ExitCode, HasNotices as _, SnapshotId, Subcommand, message};
+use etcdr_schemas::{Diagnosis, ExitCode, HasNotices as _, SnapshotId, Subcommand, message};
 use etcdr_setup::trust::memory::{Memory, Missing};
 use etcdr_setup::trust::recipients::{Anchor, PinState};
 use etcdr_setup::trust::{self, Accepted, NotAccepted};
@@ -139,13 +139,15 @@ async fn sign_repository_metadata(
     if let Some(change) = change {
         return Err(CliError {
             what: format!("etcdr.json differs from this host's local state: {change}"),
-            safe: "Nothing was signed.".into(),
-            next: message![
-                "If you made this change, accept it first. Run ",
-                Subcommand::RepositoryShow,
-                " for instructions."
-            ],
-            code: ExitCode::Failed,
+            diagnosis: Diagnosis::permanent(
+                ExitCode::Failed,
+                "Nothing was signed.",
+                message![
+                    "If you made this change, accept it first. Run ",
+                    Subcommand::RepositoryShow,
+                    " for instructions."
+                ],
+            ),
         }
         .into());
     }
@@ -296,8 +298,9 @@ impl AcceptArgs {
             if !memory.accept(id)? {
                 let what = format!("snapshot {id} is not in this host's local state");
                 let next = message!["Run ", Subcommand::RepositoryShow, " to see the local state."];
-                let safe = "Any recipients and earlier --missing IDs have been accepted.".into();
-                return Err(CliError { safe, ..CliError::usage(what, next) }.into());
+                let safe = "Any recipients and earlier --missing IDs have been accepted.";
+                let diagnosis = Diagnosis::permanent(ExitCode::Usage, safe, next);
+                return Err(CliError { what, diagnosis }.into());
             }
         }
 
@@ -388,5 +391,8 @@ fn change_not_accepted_error(rejection: NotAccepted) -> CliError {
                 .into(),
         ),
     };
-    CliError { what, safe: "Nothing was accepted.".into(), next, code: ExitCode::Failed }
+    CliError {
+        what,
+        diagnosis: Diagnosis::permanent(ExitCode::Failed, "Nothing was accepted.", next),
+    }
 }

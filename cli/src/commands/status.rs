@@ -9,7 +9,6 @@ use etcdr_agent::admin::{Client, Credentials, Refresh};
 use etcdr_agent::format::{
     last_passed_drill, moment, relative, seconds, span, stored_size, upkeep_run,
 };
-use etcdr_agent::status::health;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     Health, HealthLevel, MemberStatus, Named, StatusReport, StreamStatus, UpkeepOutcome, UpkeepTask,
@@ -135,7 +134,7 @@ impl Args {
             if report.refuses_writes() && self.watch.is_none() && self.agent.is_none() {
                 report.notices.extend(filling_kind_note(&global.settings).await);
             }
-            let code = match overall_health(&report).level {
+            let code = match report.health.level {
                 HealthLevel::Good => ExitCode::Done,
                 HealthLevel::Warning | HealthLevel::Urgent => ExitCode::Warnings,
                 HealthLevel::Lost => ExitCode::Failed,
@@ -181,21 +180,16 @@ async fn filling_kind_note(settings: &Settings) -> Option<Notice> {
 /// The column at which values start, and to which their wrapped lines are indented.
 const VALUE_START_COLUMN: usize = 21;
 
-/// Returns the overall health in the report, or computes it if the agent is too old to report it.
-fn overall_health(report: &StatusReport) -> Health {
-    report.health.clone().unwrap_or_else(|| health(report, None))
-}
-
 fn render_text(report: &StatusReport) -> String {
     match table::max_width() {
-        Some(columns) => brief::render(report, &overall_health(report), columns),
+        Some(columns) => brief::render(report, &report.health, columns),
         None => render_full_status(report),
     }
 }
 
 /// Renders the complete report, for `--wide` or when stdout is not a terminal.
 fn render_full_status(report: &StatusReport) -> String {
-    let health = overall_health(report);
+    let health = &report.health;
     let started = relative(report.started_at, report.at);
     let mut lines = vec![
         render_potential_data_loss(&health),

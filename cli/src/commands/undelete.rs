@@ -8,7 +8,7 @@ use etcdr_platform::LocalControlPlane;
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::message::quote;
 use etcdr_schemas::units::{Span, format_bytes};
-use etcdr_schemas::{Diagnose as _, ExitCode, NoticeKind, message};
+use etcdr_schemas::{Diagnose as _, Diagnosis, ExitCode, NoticeKind, message};
 use etcdr_setup::support::at_rest::EncryptionConfig;
 use etcdr_setup::support::stop::StopFlag;
 use etcdr_undo::undelete::{self, Options, Outcome, Plan, Planned, Rejection};
@@ -386,9 +386,11 @@ impl Args {
 
         outcome.confirm(&etcd.client, duration, encryption, stop).await.map_err(|error| CliError {
             what: format!("cannot confirm that the restored objects still exist: {error}"),
-            safe: "The objects were written, and the receipt lists them.".into(),
-            next: "Run the command without --yes to see which objects still exist.".into(),
-            code: ExitCode::Failed,
+            diagnosis: Diagnosis::permanent(
+                ExitCode::Failed,
+                "The objects were written, and the receipt lists them.",
+                "Run the command without --yes to see which objects still exist.",
+            ),
         })
     }
 }
@@ -415,7 +417,7 @@ fn undelete_rejected_error(
                 command.with_flag(OTHER_CLUSTER_FLAG).into_command(),
                 if pinned.is_some() { "" } else { " with the same input" }
             ];
-            CliError { what, safe, next, code: ExitCode::NotCovered }
+            CliError { what, diagnosis: Diagnosis::permanent(ExitCode::NotCovered, safe, next) }
         }
         Rejection::ForceWithoutNames => CliError::usage(
             "--force applies only to objects that you specify by name",
@@ -436,7 +438,7 @@ fn undelete_rejected_error(
             let what = format!(
                 "Kubernetes is still deleting {key}, and would delete the restored objects again"
             );
-            CliError { what, safe, next: next.into(), code: ExitCode::Claimed }
+            CliError { what, diagnosis: Diagnosis::permanent(ExitCode::Claimed, safe, next) }
         }
         Rejection::Quota { needed, quota } => CliError {
             what: format!(
@@ -445,22 +447,24 @@ fn undelete_rejected_error(
                 format_bytes(needed),
                 format_bytes(quota)
             ),
-            safe,
-            next: "Compact and defragment etcd, or raise its --quota-backend-bytes. The deleted \
-                values take up space until they are compacted."
-                .into(),
-            code: ExitCode::Failed,
+            diagnosis: Diagnosis::permanent(
+                ExitCode::Failed,
+                safe,
+                "Compact and defragment etcd, or raise its --quota-backend-bytes. The deleted \
+                values take up space until they are compacted.",
+            ),
         },
         Rejection::Unreadable(mut unreadable) => {
             unreadable.truncate(5);
             CliError {
                 what: format!("the API server may not be able to read {}", unreadable.join(", ")),
-                safe,
-                next: "Make sure that the --encryption-provider-config of every API server \
+                diagnosis: Diagnosis::permanent(
+                    ExitCode::Key,
+                    safe,
+                    "Make sure that the --encryption-provider-config of every API server \
                     contains these keys. Then pass that file with --encryption-config FILE. A \
-                    single unreadable object makes every list request for its kind fail."
-                    .into(),
-                code: ExitCode::Key,
+                    single unreadable object makes every list request for its kind fail.",
+                ),
             }
         }
     }
@@ -491,5 +495,5 @@ fn ensure_all_writes_finished(
         outcome.back.len(),
         plan.lost.len()
     );
-    Err(CliError { what, safe: safe.into(), next, code })
+    Err(CliError { what, diagnosis: Diagnosis::permanent(code, safe, next) })
 }

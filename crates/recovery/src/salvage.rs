@@ -127,13 +127,11 @@ pub async fn advise(
     // that a live cluster can provide a new one.
     for finding in report.findings.iter_mut().filter(|finding| finding.severity == Severity::Damage)
     {
-        finding.advice = next.to_string();
-        finding.commands = next.commands().cloned().collect();
+        finding.advice = next.clone();
     }
 
-    let (next, next_parts) = next.into_fields();
     let salvage = sources.local.map(|local| local.salvage);
-    report.advice = Some(SalvageAdvice { wal: sources.wal, salvage, next, next_parts });
+    report.advice = Some(SalvageAdvice { wal: sources.wal, salvage, next });
     Ok(notices)
 }
 

@@ -95,13 +95,11 @@ impl ConfigChecker<'_> {
         detail: impl Into<String>,
         advice: Option<Message>,
     ) {
-        let (next, next_parts) = advice.map(Message::into_fields).unzip();
         self.checks.push(ConfigCheck {
             name: name.to_owned(),
             result,
             detail: detail.into(),
-            next,
-            next_parts: next_parts.unwrap_or_default(),
+            next: advice.unwrap_or_default(),
         });
     }
 

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Upkeep;
 use crate::config::Problem;
-use crate::{MessagePart, Notice};
+use crate::message::json::{OptionalNextFields, allow_null_next, describe_text};
+use crate::{Message, Notice};
 
 /// The report of `etcdr config check`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -36,11 +37,9 @@ pub struct ConfigCheck {
     /// What the check observed.
     pub detail: String,
     /// The recommended action, if any.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub next: Option<String>,
-    /// `next` split into text, code and commands; absent if it is plain text.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub next_parts: Vec<MessagePart>,
+    #[serde(flatten, with = "OptionalNextFields")]
+    #[schemars(transform = describe_text, transform = allow_null_next)]
+    pub next: Message,
 }
 
 /// The result of a check.

@@ -3,6 +3,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::Message;
+use crate::message::json::{AdviceFields, describe_text};
 use crate::{Subcommand, SuggestedCommand};
 
 /// The severity of a finding.
@@ -31,11 +33,9 @@ pub struct Finding {
     /// A description of the finding.
     pub message: String,
     /// The recommended action.
-    #[serde(default)]
-    pub advice: String,
-    /// The `etcdr` commands that `advice` suggests.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub commands: Vec<SuggestedCommand>,
+    #[serde(flatten, with = "AdviceFields")]
+    #[schemars(transform = describe_text)]
+    pub advice: Message,
 }
 
 /// A kind of finding. Each crate lists its kinds in tables, so that a test can require an injected
@@ -67,8 +67,7 @@ impl FindingKind {
             severity: self.severity,
             place: place.into(),
             message: message.into(),
-            advice: self.advice.to_owned(),
-            commands: self.suggested_commands(),
+            advice: Message::with_commands(self.advice, self.suggested_commands()),
         }
     }
 }

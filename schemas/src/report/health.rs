@@ -3,11 +3,12 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Message, MessagePart, SuggestedCommand};
+use crate::message::json::{NextFields, TextFields, describe_text};
+use crate::{Message, SuggestedCommand};
 
 /// The overall health: the most severe active condition, the potential data loss and the first step
 /// to take.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Health {
     /// The most severe active condition.
     pub state: HealthState,
@@ -16,10 +17,9 @@ pub struct Health {
     /// A short title for the condition.
     pub title: String,
     /// A one-sentence description of the condition.
-    pub text: String,
-    /// `text` split into text, code and commands; absent if it is plain text.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub text_parts: Vec<MessagePart>,
+    #[serde(flatten, with = "TextFields")]
+    #[schemars(transform = describe_text)]
+    pub text: Message,
     /// A description of the potential data loss if etcd had to be restored now.
     ///
     /// It is expressed as the age of the newest recovery point, or as `unknown` or `everything`
@@ -28,10 +28,9 @@ pub struct Health {
     /// still restore them.
     pub loss: String,
     /// The recommended action; empty if none is needed.
-    pub next: String,
-    /// `next` split into text, code and commands; absent if it is plain text.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub next_parts: Vec<MessagePart>,
+    #[serde(flatten, with = "NextFields")]
+    #[schemars(transform = describe_text)]
+    pub next: Message,
     /// The first command to run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub command: Option<String>,
@@ -43,30 +42,17 @@ pub struct Health {
     pub code: Option<String>,
 }
 
-impl Health {
-    /// Returns `text` as a message with structured commands.
-    #[must_use]
-    pub fn message(&self) -> Message {
-        Message::from_fields(&self.text, &self.text_parts)
-    }
-
-    /// Returns `next` as a message with structured commands.
-    #[must_use]
-    pub fn advice(&self) -> Message {
-        Message::from_fields(&self.next, &self.next_parts)
-    }
-}
-
 /// The severity of a health state. `etcdr status` exits with code 0 for `good`, 3 for `warning` and
 /// `urgent`, and 1 for `lost`.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum HealthLevel {
     /// No problems were found.
     Good,
     /// Something needs attention.
+    #[default]
     Warning,
     /// Backups are at risk.
     Urgent,
@@ -76,7 +62,7 @@ pub enum HealthLevel {
 
 /// The health states, most severe first.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum HealthState {
@@ -104,6 +90,7 @@ pub enum HealthState {
     /// Snapshots cannot be saved, for a reason that no warning covers. Level `urgent`, exit code 3.
     CannotSave,
     /// The agent has just started and has no status yet. Level `warning`, exit code 3.
+    #[default]
     Starting,
     /// Something needs attention. Level `warning`, exit code 3.
     Warning,

@@ -4,9 +4,10 @@ use chrono::{DateTime, Utc};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::MessagePart;
+use crate::Message;
 use crate::ids::{ClusterId, MemberId};
 use crate::manifest::Member;
+use crate::message::json::{OptionalNextFields, describe_text};
 use crate::node_phase::NodePhase;
 
 /// The status of the supervisor (`etcdr node`). It is saved in the state directory, where `etcdr
@@ -18,11 +19,9 @@ pub struct NodeStatus {
     /// A one-sentence reason for the phase.
     pub why: String,
     /// The recommended action; empty if none is needed.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub next: String,
-    /// `next` split into text, code and commands; absent if it is plain text.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub next_parts: Vec<MessagePart>,
+    #[serde(flatten, with = "OptionalNextFields")]
+    #[schemars(transform = describe_text)]
+    pub next: Message,
     /// When the phase started.
     pub since: DateTime<Utc>,
     /// The process ID of the supervisor.

@@ -5,9 +5,10 @@ use serde::{Deserialize, Serialize};
 
 use super::Named;
 use crate::ids::{ClusterId, MemberId, RaftIndex, Term};
+use crate::message::json::{NextFields, describe_text};
 use crate::notice::Unevaluated;
 use crate::revision::Revision;
-use crate::{MessagePart, Notice, NoticeKind};
+use crate::{Message, Notice, NoticeKind};
 
 /// The result of replaying a WAL on a base.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -132,10 +133,9 @@ pub struct SalvageAdvice {
     /// What can be recovered from the directory without a backup and without `--allow-data-loss`.
     pub salvage: Option<Salvage>,
     /// The command that recovers the most data, and what it would lose.
-    pub next: String,
-    /// `next` split into text, code and commands; absent if it is plain text.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub next_parts: Vec<MessagePart>,
+    #[serde(flatten, with = "NextFields")]
+    #[schemars(transform = describe_text)]
+    pub next: Message,
 }
 
 /// A report, together with what its WAL replay assumed for lack of evidence.
@@ -158,7 +158,7 @@ impl<T> WithAssumptions<T> {
     #[must_use]
     pub fn new(report: T, notices: &[Notice]) -> Self {
         let assumed = notices.iter().filter(|notice| notice.is(NoticeKind::SalvageAssumed));
-        let assumptions = assumed.map(|notice| notice.text.clone()).collect();
+        let assumptions = assumed.map(|notice| notice.text.to_string()).collect();
         Self { report, assumptions, unevaluated: Unevaluated::among(notices) }
     }
 }

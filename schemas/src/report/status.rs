@@ -11,11 +11,12 @@ use super::stream::StreamStatus;
 use super::upkeep::Upkeep;
 use crate::ids::{ClusterId, ClusterName, MemberId, SnapshotId};
 use crate::manifest::Alarm;
+use crate::message::json::{NextFields, TextFields, describe_text};
 use crate::pause::SharedPause;
 use crate::quorum::Quorum;
 use crate::repository::AgentRecipients;
 use crate::revision::Revision;
-use crate::{Message, MessagePart, Notice};
+use crate::{Message, Notice};
 
 /// The report of `etcdr status`, which describes a running agent.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -48,8 +49,8 @@ pub struct StatusReport {
     /// When the report was generated.
     pub at: DateTime<Utc>,
     /// The overall health; absent in reports from older agents.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub health: Option<Health>,
+    #[schemars(with = "Option<Health>")]
+    pub health: Health,
     /// Whether the agent's main loop has run within the last minute.
     pub alive: bool,
     /// Whether the agent can save snapshots: an etcd member and the storage backend have responded
@@ -414,29 +415,13 @@ pub struct StatusWarning {
     /// The number of occurrences.
     pub count: u64,
     /// A description of the condition.
-    pub text: String,
-    /// `text` split into text, code and commands; absent if it is plain text.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub text_parts: Vec<MessagePart>,
+    #[serde(flatten, with = "TextFields")]
+    #[schemars(transform = describe_text)]
+    pub text: Message,
     /// The recommended action.
-    pub next: String,
-    /// `next` split into text, code and commands; absent if it is plain text.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub next_parts: Vec<MessagePart>,
-}
-
-impl StatusWarning {
-    /// Returns `text` as a message with structured commands.
-    #[must_use]
-    pub fn message(&self) -> Message {
-        Message::from_fields(&self.text, &self.text_parts)
-    }
-
-    /// Returns `next` as a message with structured commands.
-    #[must_use]
-    pub fn advice(&self) -> Message {
-        Message::from_fields(&self.next, &self.next_parts)
-    }
+    #[serde(flatten, with = "NextFields")]
+    #[schemars(transform = describe_text)]
+    pub next: Message,
 }
 
 impl StatusReport {

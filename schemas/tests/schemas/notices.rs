@@ -87,8 +87,7 @@ fn json_without_the_typed_fields_is_read() {
 
     let error = json!({"error": "", "safe": "", "next": "Run `etcdr audit`.", "exit_code": 1});
     let error: ErrorReport = serde_json::from_value(error).unwrap();
-    let advice = Message::from_fields(&error.next, &error.next_parts);
-    assert_eq!(advice, "Run `etcdr audit`.".into());
+    assert_eq!(error.next, "Run `etcdr audit`.".into());
 }
 
 #[test]
@@ -118,10 +117,28 @@ fn notice_round_trips_through_the_expected_json() {
 
 #[test]
 fn parts_that_contradict_the_text_are_ignored() {
-    let (text, parts) = message!["Run ", Subcommand::Audit].into_fields();
+    let (text, parts) = message!["Run ", Subcommand::Audit].to_fields();
 
     assert_eq!(Message::from_fields(&text, &parts).commands().count(), 1);
     assert_eq!(Message::from_fields("Wait.", &parts), "Wait.".into());
+}
+
+#[test]
+fn stored_finding_is_written_as_it_was_read() {
+    let audit = serde_json::to_value(Subcommand::Audit.command()).unwrap();
+    for (advice, commands) in [
+        ("Wait.", json!(null)),
+        ("`etcdr audit`", json!([audit])),
+        ("Run `etcdr audit`, then `etcdctl` and `etcdr audit`.", json!([audit, audit])),
+    ] {
+        let mut stored = json!({"code": "a", "severity": "damage", "place": "", "message": "", "advice": advice});
+        if !commands.is_null() {
+            stored["commands"] = commands;
+        }
+        let finding: etcdr_schemas::report::Finding =
+            serde_json::from_value(stored.clone()).unwrap();
+        assert_eq!(serde_json::to_value(&finding).unwrap(), stored);
+    }
 }
 
 #[test]

@@ -327,7 +327,7 @@ impl ObservedState {
                     self.active_warnings.set_text(
                         &kinds::SNAPSHOTS_MISSING,
                         truncate_text(&notice.text),
-                        notice.message(),
+                        notice.text.clone(),
                     );
                 }
             }

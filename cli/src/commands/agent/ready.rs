@@ -73,7 +73,11 @@ fn render_warning(
         });
         adapted.to_string()
     };
-    format!("{}. {}", render(warning.message()).trim_end_matches('.'), render(warning.advice()))
+    format!(
+        "{}. {}",
+        render(warning.text.clone()).trim_end_matches('.'),
+        render(warning.next.clone())
+    )
 }
 
 #[cfg(test)]
@@ -109,17 +113,14 @@ mod tests {
         ];
 
         for (message, has_recipients, command_prefix, expected) in cases {
-            let (text, parts) = message.into_fields();
             let warning = StatusWarning {
                 code: "store.failed".to_owned(),
                 urgent: true,
                 since: chrono::DateTime::UNIX_EPOCH,
                 last: chrono::DateTime::UNIX_EPOCH,
                 count: 1,
-                text: text.clone(),
-                text_parts: parts.clone(),
-                next: text,
-                next_parts: parts,
+                text: message.clone(),
+                next: message,
             };
             assert_eq!(
                 render_warning(&warning, has_recipients, command_prefix),

@@ -3,7 +3,7 @@
 
 use etcdr_agent::admin::Refresh;
 use etcdr_schemas::report::{ScheduleStatus, StatusReport};
-use etcdr_schemas::{ExitCode, Message, NoticeKind, Subcommand, message};
+use etcdr_schemas::{Diagnosis, ExitCode, Message, NoticeKind, Subcommand, message};
 
 use super::AgentAddress;
 use crate::exit::CliError;
@@ -165,8 +165,10 @@ fn unknown_schedule_error(name: &str, status: &StatusReport) -> CliError {
     let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
     CliError {
         what: format!("the agent has no schedule named {name}"),
-        safe: "Nothing was changed.".into(),
-        next: format!("Use one of the agent's schedules: {names}.").into(),
-        code: ExitCode::Failed,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Failed,
+            "Nothing was changed.",
+            format!("Use one of the agent's schedules: {names}."),
+        ),
     }
 }

@@ -6,7 +6,7 @@ use etcdr_agent::pages;
 use etcdr_backup::reports::drills::{self, StoredDrills};
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::{DrillHistory, DrillReport};
-use etcdr_schemas::{ClusterName, ExitCode, NoticeKind, Subcommand, message};
+use etcdr_schemas::{ClusterName, Diagnosis, ExitCode, NoticeKind, Subcommand, message};
 use etcdr_upkeep::exit_code;
 
 use super::render;
@@ -143,8 +143,10 @@ pub(super) fn warn_about_untrusted_reports(history: &DrillHistory) {
 fn no_report_error(cluster: &str) -> CliError {
     CliError {
         what: format!("no trusted drill report found for cluster {cluster}"),
-        safe: "Nothing was changed.".into(),
-        next: message!["Run ", Subcommand::Drill, "."],
-        code: ExitCode::NotCovered,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::NotCovered,
+            "Nothing was changed.",
+            message!["Run ", Subcommand::Drill, "."],
+        ),
     }
 }

@@ -21,7 +21,7 @@ const MAX_PREFIX_CHARS: usize = 48;
 /// Returns advice on recovering a data directory or handling any other corrupt source.
 pub(super) fn recovery_advice(report: &InspectReport) -> Option<Message> {
     if let Some(advice) = &report.advice {
-        return Some(Message::from_fields(&advice.next, &advice.next_parts));
+        return Some(advice.next.clone());
     }
     let other_meta = report.recovery.as_ref().and_then(|recovery| recovery.other_meta.as_ref());
     (!report.ok).then(|| match other_meta.filter(|other_meta| other_meta.sound) {

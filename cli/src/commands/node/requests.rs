@@ -16,7 +16,7 @@ use etcdr_recovery::node::recover::{
 };
 use etcdr_repository::SnapshotName;
 use etcdr_schemas::report::{NodeStatus, NodeStatusReport};
-use etcdr_schemas::{ExitCode, Message, NodePhase, NoticeKind, Subcommand, message};
+use etcdr_schemas::{Diagnosis, ExitCode, Message, NodePhase, NoticeKind, Subcommand, message};
 use etcdr_setup::support::stop::StopFlag;
 use etcdr_setup::trust::memory::Memory;
 use etcdr_upkeep::exit_code;
@@ -162,37 +162,43 @@ impl Request {
 fn running_member_error() -> CliError {
     CliError {
         what: "cannot replace this member while etcd is running".to_owned(),
-        safe: "Nothing was changed.".into(),
-        next: message![
-            "Remove the member from its cluster with ",
-            Subcommand::NodeLeave.args(["--yes"]),
-            ", then run this command again."
-        ],
-        code: ExitCode::Failed,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Failed,
+            "Nothing was changed.",
+            message![
+                "Remove the member from its cluster with ",
+                Subcommand::NodeLeave.args(["--yes"]),
+                ", then run this command again."
+            ],
+        ),
     }
 }
 
 fn stopped_member_error() -> CliError {
     CliError {
         what: "cannot leave the cluster because etcd is not running on this host".to_owned(),
-        safe: "Nothing was changed.".into(),
-        next: message![
-            "Run ",
-            Subcommand::NodeStatus,
-            " to see why etcd is not running. To remove a stopped member, run ",
-            Message::code("etcdctl member remove"),
-            " against one of the other members."
-        ],
-        code: ExitCode::Failed,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Failed,
+            "Nothing was changed.",
+            message![
+                "Run ",
+                Subcommand::NodeStatus,
+                " to see why etcd is not running. To remove a stopped member, run ",
+                Message::code("etcdctl member remove"),
+                " against one of the other members."
+            ],
+        ),
     }
 }
 
 fn unreadable_status_error(state_dir: &NodeFolder, error: &io::Error) -> CliError {
     CliError {
         what: format!("cannot read status.json in {}: {error}", state_dir.path().display()),
-        safe: "The request was submitted, and the supervisor will still process it.".into(),
-        next: "Check the supervisor's log for the result.".into(),
-        code: ExitCode::Failed,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Failed,
+            "The request was submitted, and the supervisor will still process it.",
+            "Check the supervisor's log for the result.",
+        ),
     }
 }
 
@@ -271,11 +277,12 @@ async fn promote_learner(global: &Global, state_dir: &NodeFolder) -> Result<Exit
 
     let promotion_error = |what: String| CliError {
         what,
-        safe: "No member was added or removed.".into(),
-        next: "Retry once the learner has caught up. Run `etcdctl member list` to see which \
-               members are learners."
-            .into(),
-        code: ExitCode::Failed,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Failed,
+            "No member was added or removed.",
+            "Retry once the learner has caught up. Run `etcdctl member list` to see which \
+               members are learners.",
+        ),
     };
 
     let others = OtherMembers::query(&connect, &endpoints, None).await;
@@ -289,7 +296,8 @@ async fn promote_learner(global: &Global, state_dir: &NodeFolder) -> Result<Exit
         _ => {
             let error = promotion_error("the cluster has several learners".to_owned());
             let next = "Choose one in `etcdctl member list`, and run `etcdctl member promote ID`.";
-            return Err(CliError { next: next.into(), ..error }.into());
+            let diagnosis = error.diagnosis.with_advice(next.into());
+            return Err(CliError { what: error.what, diagnosis }.into());
         }
     };
 
@@ -308,9 +316,11 @@ async fn propose_cluster_recovery(
 ) -> Result<ExitCode> {
     let record = state_dir.record()?.ok_or_else(|| CliError {
         what: "the supervisor has never run an etcd member on this host".to_owned(),
-        safe: "Nothing was changed.".into(),
-        next: "Run this command on a host that ran a member of the lost cluster.".into(),
-        code: ExitCode::NotCovered,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::NotCovered,
+            "Nothing was changed.",
+            "Run this command on a host that ran a member of the lost cluster.",
+        ),
     })?;
 
     let repository = global.open_repository().await?;

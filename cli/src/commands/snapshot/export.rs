@@ -9,9 +9,9 @@ use etcdr_platform::host_file;
 use etcdr_recovery::restore::export_with_bumped_revision;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::outfile::OutFile;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::ExportReport;
+use etcdr_schemas::{Diagnosis, ExitCode};
 use etcdr_setup::support::stop::StopFlag;
 
 use crate::commands::choice::use_choice;
@@ -82,19 +82,21 @@ impl Args {
 
         let (tarball, files) = saved.ok_or_else(|| CliError {
             what: format!("snapshot {id} has no host files"),
-            safe: "Nothing was written.".into(),
-            next: "Set `files` in the configuration to include host files in future snapshots."
-                .into(),
-            code: ExitCode::NotCovered,
+            diagnosis: Diagnosis::permanent(
+                ExitCode::NotCovered,
+                "Nothing was written.",
+                "Set `files` in the configuration to include host files in future snapshots.",
+            ),
         })?;
 
         host_file::export(&files, directory).map_err(|error| CliError {
             what: format!("cannot write {}: {error}", directory.display()),
-            safe: "No existing files were overwritten.".into(),
-            next: "Set --files to a directory that does not exist yet. Its parent directory must \
-                 exist."
-                .into(),
-            code: ExitCode::Failed,
+            diagnosis: Diagnosis::permanent(
+                ExitCode::Failed,
+                "No existing files were overwritten.",
+                "Set --files to a directory that does not exist yet. Its parent directory must \
+                 exist.",
+            ),
         })?;
 
         let report = ExportReport {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::ValueEnum;
 use etcdr_schemas::report::inspect::{ClusterFacts, InspectReport, StatusFacts};
 use etcdr_schemas::report::{Severity, SnapshotStatusReport};
-use etcdr_schemas::{Behavior, ExitCode, Subcommand, message};
+use etcdr_schemas::{Behavior, Diagnosis, ExitCode, Subcommand, message};
 use serde::Serialize;
 
 use crate::commands::inspect;
@@ -172,14 +172,16 @@ fn corruption_error(report: &InspectReport) -> CliError {
 
     CliError {
         what: format!("{} is damaged{}{more}", report.subject, first.unwrap_or_default()),
-        safe: "Nothing was changed.".into(),
-        next: message![
-            "Run ",
-            Subcommand::Inspect.command().value(&report.subject),
-            " to see all findings and what is still readable. If you need to restore, use another \
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Damaged,
+            "Nothing was changed.",
+            message![
+                "Run ",
+                Subcommand::Inspect.command().value(&report.subject),
+                " to see all findings and what is still readable. If you need to restore, use another \
              snapshot."
-        ],
-        code: ExitCode::Damaged,
+            ],
+        ),
     }
 }
 

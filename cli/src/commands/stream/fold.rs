@@ -4,7 +4,7 @@ use etcdr_backup::archive::PointName;
 use etcdr_backup::export;
 use etcdr_backup::lookup::Reference;
 use etcdr_repository::SnapshotName;
-use etcdr_schemas::{ExitCode, Subcommand, message};
+use etcdr_schemas::{Diagnosis, ExitCode, Subcommand, message};
 use etcdr_setup::support::stop::StopFlag;
 use etcdr_upkeep::holds::hold_folded;
 
@@ -65,9 +65,11 @@ impl Args {
         let Some(built) = built else {
             return Err(CliError {
                 what: format!("cluster {} has no archived changes", global.cluster),
-                safe: "Nothing was written.".into(),
-                next: "Set `stream.enabled: true` in the agents' configuration.".into(),
-                code: ExitCode::NotCovered,
+                diagnosis: Diagnosis::permanent(
+                    ExitCode::NotCovered,
+                    "Nothing was written.",
+                    "Set `stream.enabled: true` in the agents' configuration.",
+                ),
             }
             .into());
         };
@@ -83,13 +85,15 @@ impl Args {
         let hold = hold_folded(&repository, &mut saved, &label, context::now()).await;
         let hold = hold.map_err(|error| CliError {
             what: format!("cannot hold the new snapshot {id}: {error}"),
-            safe: "The snapshot was saved, but a prune may delete it.".into(),
-            next: message![
-                "Run ",
-                Subcommand::SnapshotHold.command().value(id).args(["--reason", "folded"]),
-                ". If the snapshot is gone, fold the point again."
-            ],
-            code: ExitCode::Failed,
+            diagnosis: Diagnosis::permanent(
+                ExitCode::Failed,
+                "The snapshot was saved, but a prune may delete it.",
+                message![
+                    "Run ",
+                    Subcommand::SnapshotHold.command().value(id).args(["--reason", "folded"]),
+                    ". If the snapshot is gone, fold the point again."
+                ],
+            ),
         })?;
 
         let import_code = report_saved_snapshot(global, saved, is_signed, Some(hold.reason))?;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use etcdr_restore_engine::outfile;
 use etcdr_schemas::report::{Named as _, UndeleteReport};
-use etcdr_schemas::{ExitCode, Revision, Subcommand, SuggestedCommand};
+use etcdr_schemas::{Diagnosis, ExitCode, Revision, Subcommand, SuggestedCommand};
 use etcdr_undo::undelete::{Outcome, Plan, UndoTools};
 
 use super::Args;
@@ -88,10 +88,11 @@ impl UndeleteReceiptWriter {
 
         Err(CliError {
             what: format!("cannot store the receipt: {problem}"),
-            safe: "Nothing was changed.".into(),
-            next: "Choose a new file with --receipt FILE, or print the receipt with --receipt -."
-                .into(),
-            code: ExitCode::Failed,
+            diagnosis: Diagnosis::permanent(
+                ExitCode::Failed,
+                "Nothing was changed.",
+                "Choose a new file with --receipt FILE, or print the receipt with --receipt -.",
+            ),
         }
         .into())
     }

@@ -8,7 +8,7 @@ use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::kubernetes::Selector;
 use etcdr_schemas::report::undelete::IncidentChoice;
 use etcdr_schemas::{
-    Diagnose as _, ExitCode, Notice, NoticeKind, Subcommand, SuggestedCommand, message,
+    Diagnose as _, Diagnosis, ExitCode, Notice, NoticeKind, Subcommand, SuggestedCommand, message,
 };
 use etcdr_setup::support::at_rest::EncryptionConfig;
 use etcdr_undo::undelete::{
@@ -80,9 +80,7 @@ impl ObjectsToRestore {
         }
         Err(CliError {
             what: format!("cannot choose a recovery point: {}", describe_ambiguity(ambiguity)),
-            safe: "Nothing was changed.".into(),
-            next,
-            code: ExitCode::NotCovered,
+            diagnosis: Diagnosis::permanent(ExitCode::NotCovered, "Nothing was changed.", next),
         })
     }
 }
@@ -233,9 +231,11 @@ async fn corrupt_source_error(
     }
     CliError {
         what: format!("cannot read the objects from {}: {cause}", keyspace.label),
-        safe: "Nothing was changed.".into(),
-        next: message![next, "To see what is readable, which may be outdated, run ", get, "."],
-        code: ExitCode::Damaged,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Damaged,
+            "Nothing was changed.",
+            message![next, "To see what is readable, which may be outdated, run ", get, "."],
+        ),
     }
 }
 
@@ -258,13 +258,15 @@ fn pinned(command: &CommandLine, pin: &Pin) -> CommandLine {
 fn unverified_source_error(pinned: CommandLine) -> CliError {
     CliError {
         what: "cannot undelete from data that the public key does not verify".into(),
-        safe: "Nothing was changed.".into(),
-        next: message![
-            "To use only signed data, pass --public-key. If you know who stored this data, run ",
-            pinned.into_command(),
-            "."
-        ],
-        code: ExitCode::NotCovered,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::NotCovered,
+            "Nothing was changed.",
+            message![
+                "To use only signed data, pass --public-key. If you know who stored this data, run ",
+                pinned.into_command(),
+                "."
+            ],
+        ),
     }
 }
 
@@ -305,17 +307,12 @@ async fn search_deletion(
     let choice = Box::pin(search.choose()).await?;
     output::print_notices(&choice.notices, global.quiet);
     if choice.points.is_empty() && choice.has_unusable_backup {
-        return Err(CliError {
-            what: "cannot find the deletion: a backup that may show it is unusable".into(),
-            safe: "Nothing was changed.".into(),
-            next: message![
+        return Err(CliError { what: "cannot find the deletion: a backup that may show it is unusable".into(), diagnosis: Diagnosis::permanent(ExitCode::Damaged, "Nothing was changed.", message![
                 "Check the names, and use an intact copy of the backups if there is one. To list \
                  the recovery points, run ",
                 Subcommand::Timeline,
                 "."
-            ],
-            code: ExitCode::Damaged,
-        }
+            ]) }
         .into());
     }
     if let Some(point) = &args.incident
@@ -323,9 +320,11 @@ async fn search_deletion(
     {
         return Err(CliError {
             what: format!("cannot find a deletion of these objects that follows {point}"),
-            safe: "Nothing was changed.".into(),
-            next: "To list the deletions, run the command without --incident and --yes.".into(),
-            code: ExitCode::NotCovered,
+            diagnosis: Diagnosis::permanent(
+                ExitCode::NotCovered,
+                "Nothing was changed.",
+                "To list the deletions, run the command without --incident and --yes.",
+            ),
         }
         .into());
     }

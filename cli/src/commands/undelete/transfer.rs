@@ -9,7 +9,7 @@ use etcdr_repository::keys::EncryptTo;
 use etcdr_repository::{Identities, Recipients, read_secret_file};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_schemas::report::UndeleteReport;
-use etcdr_schemas::{Diagnose as _, ExitCode, key_text};
+use etcdr_schemas::{Diagnose as _, Diagnosis, ExitCode, key_text};
 use etcdr_undo::undelete::{Objects, Plan, group_by_kind};
 
 use super::layout::Layout;
@@ -127,11 +127,12 @@ impl TransferFlags {
 fn read_export_from_stdin(identities: &Identities) -> Result<Objects, CliError> {
     let no_data_error = || CliError {
         what: "cannot read the objects: stdin is empty or a terminal".to_owned(),
-        safe: "Nothing was changed.".into(),
-        next: "Check that the command before the pipe succeeds. If you use `kubectl exec`, run it \
-            with -i and without -t."
-            .into(),
-        code: ExitCode::Failed,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Failed,
+            "Nothing was changed.",
+            "Check that the command before the pipe succeeds. If you use `kubectl exec`, run it \
+            with -i and without -t.",
+        ),
     };
     if io::stdin().is_terminal() {
         return Err(no_data_error());
@@ -159,15 +160,13 @@ fn decrypt_export(
 ) -> Result<Objects, CliError> {
     match identities.decrypt_file(input, name) {
         Ok(mut plaintext) => parse_export(&mut plaintext, name),
-        Err(error) if error.exit_code() == ExitCode::Key => Err(CliError {
-            code: ExitCode::Key,
-            ..CliError::usage(
-                format!("cannot decrypt {name} with the given passphrase or decryption key"),
-                "If the objects were exported with --passphrase-file, pass the same passphrase \
+        Err(error) if error.exit_code() == ExitCode::Key => Err(CliError::usage(
+            format!("cannot decrypt {name} with the given passphrase or decryption key"),
+            "If the objects were exported with --passphrase-file, pass the same passphrase \
                  file. If they were exported with --recipient, pass the matching decryption key \
                  with --identity.",
-            )
-        }),
+        )
+        .with_code(ExitCode::Key)),
         Err(error) => Err(corrupt_export_error(error.to_string())),
     }
 }
@@ -179,7 +178,10 @@ fn parse_export(input: &mut dyn Read, name: &str) -> Result<Objects, CliError> {
 
 fn corrupt_export_error(what: String) -> CliError {
     let next = "Export the objects again with --to, and repeat the transfer.".into();
-    CliError { what, safe: "Nothing was changed.".into(), next, code: ExitCode::Damaged }
+    CliError {
+        what,
+        diagnosis: Diagnosis::permanent(ExitCode::Damaged, "Nothing was changed.", next),
+    }
 }
 
 impl ExportDestination {

@@ -5,9 +5,9 @@ use std::io::{self, BufReader, Read};
 use std::path::Path;
 
 use etcdr_platform::LocalControlPlane;
-use etcdr_schemas::ExitCode;
 use etcdr_schemas::report::UndeleteReport;
 use etcdr_schemas::report::undelete::ObjectVerdict;
+use etcdr_schemas::{Diagnosis, ExitCode};
 use etcdr_undo::undelete::{Reversal, WrongCluster};
 
 use super::connection::TargetEtcdConnection;
@@ -49,9 +49,11 @@ pub(super) async fn run(
     let reverted = reversal.run(&client, &status, path.display().to_string(), apply).await;
     let reverted = reverted.map_err(|error| CliError {
         what: format!("cannot undo the writes in the receipt: {error}"),
-        safe: "Each key is either reverted or unchanged.".into(),
-        next: "Run the same command again to revert the remaining keys.".into(),
-        code: ExitCode::Failed,
+        diagnosis: Diagnosis::permanent(
+            ExitCode::Failed,
+            "Each key is either reverted or unchanged.",
+            "Run the same command again to revert the remaining keys.",
+        ),
     })?;
     let report = reverted.map_err(|WrongCluster { expected }| {
         let endpoint = client.endpoint();

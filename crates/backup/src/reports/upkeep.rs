@@ -351,7 +351,7 @@ mod tests {
             assert_eq!(notes.len(), expected.len(), "{ages:?}");
             for (note, (code, command)) in notes.iter().zip(expected) {
                 assert!(note.code == *code && !note.is_warning(), "{note:?}");
-                assert!(note.message().commands().any(|it| it.code == *command), "{note:?}");
+                assert!(note.text.clone().commands().any(|it| it.code == *command), "{note:?}");
             }
         }
     }
@@ -362,7 +362,8 @@ mod tests {
         settings.config.prune.cron = Some("@daily".to_owned());
         settings.config.drills.cron = Some("@daily".to_owned());
         let notes = notes(&Upkeep::default(), &settings, NOW);
-        let commands: Vec<_> = notes.iter().map(|note| note.message().commands().count()).collect();
+        let commands: Vec<_> =
+            notes.iter().map(|note| note.text.clone().commands().count()).collect();
         assert_eq!(commands, [0, 2, 0]);
     }
 

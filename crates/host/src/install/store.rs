@@ -229,7 +229,7 @@ pub(super) fn report_checks<'a>(
     context: &Context<'_>,
 ) -> Result<(), Error> {
     for check in checks {
-        let next = Message::from_fields(check.next.as_deref().unwrap_or(""), &check.next_parts);
+        let next = check.next.clone();
         match check.result {
             Checked::Failed => return Err(refusal(ExitCode::Failed, &check.detail, next)),
             Checked::Warning => {

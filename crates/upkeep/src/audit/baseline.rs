@@ -500,8 +500,7 @@ fn demote_superseded_suspects(
         let id = layout::parse_manifest(cluster, &finding.place.as_str().into());
         if id.is_some_and(|id| id.time() < healthy_at) {
             finding.severity = Severity::Notice;
-            "No action is needed, because a later snapshot is healthy."
-                .clone_into(&mut finding.advice);
+            finding.advice = "No action is needed, because a later snapshot is healthy.".into();
         }
     });
 }

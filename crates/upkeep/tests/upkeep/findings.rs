@@ -18,7 +18,7 @@ fn every_command_in_the_advice_of_a_finding_is_typed() {
     for kind in tables.concat() {
         let in_text: Vec<_> =
             kind.advice.split('`').filter(|code| code.starts_with("etcdr ")).collect();
-        let typed: Vec<_> = kind.at("", "").commands.iter().map(ToString::to_string).collect();
+        let typed: Vec<_> = kind.at("", "").advice.commands().map(ToString::to_string).collect();
         assert_eq!(in_text, typed, "{}", kind.code);
         checked += typed.len();
     }

@@ -67,7 +67,10 @@ pub(super) fn print_decoded_objects(
 
     warnings.iter().for_each(output::print_notice);
     errors.iter().for_each(|error| output::print_stderr(format!("warning: {error}")));
-    errors.first().into_iter().for_each(|error| output::print_stderr(error.next.to_string()));
+    errors
+        .first()
+        .into_iter()
+        .for_each(|error| output::print_stderr(error.diagnosis.next.to_string()));
     Ok(!errors.is_empty() || !warnings.is_empty())
 }
 
@@ -85,9 +88,8 @@ fn decode_kubernetes_object(
 
     let describe = |cause| format!("cannot decode {}: {cause}", shortened(&key_text(key)));
     Err(match encoding(object.plaintext()) {
-        Encoding::Encrypted { provider, .. } if LOCAL_PROVIDERS.contains(&provider) => CliError {
-            code: ExitCode::Key,
-            ..CliError::usage(
+        Encoding::Encrypted { provider, .. } if LOCAL_PROVIDERS.contains(&provider) => {
+            CliError::usage(
                 describe(
                     "the value is encrypted at rest, and none of the available keys can decrypt \
                      it",
@@ -95,7 +97,8 @@ fn decode_kubernetes_object(
                 "Pass --encryption-config FILE, where FILE is the API server's \
                  --encryption-provider-config file.",
             )
-        },
+            .with_code(ExitCode::Key)
+        }
         other => CliError::usage(
             describe(match other {
                 Encoding::Unreadable(reason) => reason.text(),
