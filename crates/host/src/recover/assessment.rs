@@ -244,7 +244,7 @@ fn specify(facts: &RecoveryFacts, cluster: Problem) -> Problem {
         Problem::AddressChanged
     } else if cluster == Problem::MemberLost && facts.is_own_member_starting {
         Problem::MemberStarting
-    } else if is_etcd_healthy && !facts.api_server_problems.is_empty() {
+    } else if is_etcd_healthy && facts.has_api_server_problem() {
         Problem::ApiServerDown
     } else {
         cluster

@@ -103,7 +103,7 @@ impl Omissions {
 
     /// Returns one finding for each omission.
     pub(crate) fn describe(&self) -> impl Iterator<Item = String> {
-        self.iter().map(|data| data.notice().text)
+        self.iter().map(|data| data.notice().text.to_string())
     }
 
     pub(crate) fn unevaluated(&self) -> Vec<Unevaluated> {

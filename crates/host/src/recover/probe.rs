@@ -1,8 +1,8 @@
 //! Collects the [`RecoveryFacts`] without changing anything on the host.
 //!
 //! The probe works in rounds, because the backups name the members to query, and the members
-//! determine which databases need a check. Each part reads the facts of the earlier rounds and
-//! returns its own value. Only the rounds put those values together.
+//! determine which databases need a check. Each part reads the facts of the earlier rounds, whose
+//! type it takes, and returns its own value. Only the rounds put those values together.
 
 pub(super) mod archive_watch;
 pub(super) mod backups;
@@ -30,6 +30,8 @@ pub(super) mod startup;
 mod survey;
 mod writable;
 
+use std::path::Path;
+
 use etcdr_node::ConnectOptions;
 use etcdr_platform::detect::{MemberSearch, detect};
 use etcdr_platform::layout::HostLayout;
@@ -46,8 +48,9 @@ use self::backups::AvailableBackups;
 use self::comparison::RecordReader;
 pub(crate) use self::connection::connect_options;
 use self::databases::RestoreCandidates;
-use self::facts::{JournalState, RecoveryFacts};
+use self::facts::{ClusterFacts, HistoryFacts, HostFacts, JournalState, RecoveryFacts};
 pub(crate) use self::search::member_search;
+use self::split::Split;
 use super::context::Context;
 use super::host::host_control::Recovery;
 use super::request::{Action, Mode, Request};
@@ -86,16 +89,7 @@ pub(crate) async fn gather_facts(
     let probe = Probe { request, context, connect: &connect, layout: &recovery.layout, reader };
     let facts = Box::pin(probe.cluster_rounds(facts)).await?;
     let facts = Box::pin(probe.history_round(facts)).await;
-    let mut facts = Box::pin(probe.outage_round(facts)).await;
-
-    facts.members_declared_stopped = read_stop_declarations(context, &facts).await;
-    facts.is_archive_advancing = archive_watch.is_advancing(request, context, &facts).await;
-    if request.mode == Mode::Diagnose
-        && let Some(status) = facts.own_status_if_serving()
-        && status.alarms.iter().any(Alarm::is_no_space)
-    {
-        facts.filling_kind = describe_filling_kind(&connect).await;
-    }
+    let facts = Box::pin(probe.outage_round(facts, archive_watch)).await;
     Ok((facts, recovery))
 }
 
@@ -114,7 +108,7 @@ async fn host_round(
     request: &Request,
     context: &Context<'_>,
     backups: AvailableBackups,
-) -> Result<RecoveryFacts, Error> {
+) -> Result<HostFacts, Error> {
     let record = if request.ignores_units { None } else { Box::pin(current_record()).await? };
     let reader = relocation::HostReader { request, context, backups, record };
     let mut facts = Box::pin(reader.read()).await?;
@@ -125,10 +119,13 @@ async fn host_round(
         Ok(database) => facts.requested_database = database,
         Err(error) => facts.backups.notes.push(format!("Cannot read the source: {error}")),
     }
-    Ok(facts.without_foreign_backups())
+    if facts.has_backups_of_neighbor() {
+        return Ok(facts.without_backups());
+    }
+    Ok(facts)
 }
 
-fn check_requested_move(request: &Request, facts: &RecoveryFacts) -> Result<(), Error> {
+fn check_requested_move(request: &Request, facts: &HostFacts) -> Result<(), Error> {
     let is_requested = request.move_from.is_some() || request.rehearsal;
     if is_requested && let Some(obstacle) = &facts.move_obstacle {
         return Err(obstacle.clone().into());
@@ -143,11 +140,11 @@ impl Probe<'_> {
     }
 
     /// Finds the members and their states, and checks the local databases.
-    async fn cluster_rounds(&self, facts: RecoveryFacts) -> Result<RecoveryFacts, Error> {
+    async fn cluster_rounds(&self, facts: HostFacts) -> Result<ClusterFacts, Error> {
         let mut facts = Box::pin(self.cluster_round(facts)).await;
         // Backups at other addresses may turn out to be foreign only once their members answer.
         if facts.has_foreign_backups() {
-            facts = Box::pin(self.cluster_round(facts.without_foreign_backups())).await;
+            facts = Box::pin(self.cluster_round(facts.host.without_backups())).await;
         }
 
         if let Some(obstacle) = relocation::find_running_old_machine(&facts) {
@@ -162,7 +159,7 @@ impl Probe<'_> {
         Ok(facts)
     }
 
-    async fn cluster_round(&self, mut facts: RecoveryFacts) -> RecoveryFacts {
+    async fn cluster_round(&self, mut facts: HostFacts) -> ClusterFacts {
         let Self { request, context, .. } = *self;
         let replay = Box::pin(databases::with_members_from_wal(context, &facts));
         facts.database = self.wait_for("the replay of the WAL", replay).await;
@@ -184,41 +181,42 @@ impl Probe<'_> {
     }
 
     /// Returns the facts with the answers of the members, and the listed members.
-    async fn query_members(&self, facts: RecoveryFacts) -> (RecoveryFacts, Vec<Member>) {
-        let Self { request, context, connect, .. } = *self;
-        let survey = Box::pin(survey::read_members(request, context, connect, &facts)).await;
-        survey.add_to(facts)
+    async fn query_members(&self, facts: HostFacts) -> (ClusterFacts, Vec<Member>) {
+        Box::pin(survey::read_members(self.request, self.context, self.connect, facts)).await
     }
 
     /// Waits for a start or an election that is under way, and then checks the API servers.
     async fn settling_round(
         &self,
-        mut facts: RecoveryFacts,
+        mut facts: ClusterFacts,
         mut listed: Vec<Member>,
-    ) -> (RecoveryFacts, Vec<Member>) {
+    ) -> (ClusterFacts, Vec<Member>) {
         let Self { context, connect, .. } = *self;
         let (database, is_still_starting) =
             Box::pin(startup::wait_for_own_member(context, connect, &facts)).await;
         facts.database = database;
-        facts.is_own_member_starting = is_still_starting == Some(true);
         let has_waited_for_start = is_still_starting.is_some();
         if has_waited_for_start {
-            (facts, listed) = Box::pin(self.query_members(facts)).await;
+            (facts, listed) = Box::pin(self.query_members(facts.host)).await;
         }
+        let is_starting = is_still_starting == Some(true);
+        facts.is_own_member_starting = is_starting;
 
         facts.peers = survey::with_former_members(&facts, listed.clone());
         let has_waited_for_election =
             Box::pin(startup::wait_for_election(context, connect, &facts)).await;
         if has_waited_for_election {
-            (facts, listed) = Box::pin(self.query_members(facts)).await;
+            (facts, listed) = Box::pin(self.query_members(facts.host)).await;
+            facts.is_own_member_starting = is_starting;
         }
 
-        facts.api_server_problems = obstacles::find_api_server_problems(context, &facts).await;
+        let problems = obstacles::find_api_server_problems(context, &facts).await;
+        facts.api_server_problems = Some(problems);
         (facts, listed)
     }
 
     /// Checks this host's databases, as far as the request depends on them.
-    async fn data_round(&self, mut facts: RecoveryFacts) -> RecoveryFacts {
+    async fn data_round(&self, mut facts: ClusterFacts) -> ClusterFacts {
         let Self { request, context, layout, .. } = *self;
         if !request.action.replaces_data() {
             return facts;
@@ -227,15 +225,17 @@ impl Probe<'_> {
         facts.database = databases::check_own(request, &facts).await;
         let RestoreCandidates { database, database_copies, requested_database } =
             Box::pin(databases::find_candidates(request, context, layout, &facts)).await;
-        RecoveryFacts { database, database_copies, requested_database, ..facts }
+        let host = HostFacts { database, requested_database, ..facts.host };
+        ClusterFacts { host, database_copies, ..facts }
     }
 
-    /// Finds out what has happened since the last recovery, and which objects were deleted.
-    async fn history_round(&self, mut facts: RecoveryFacts) -> RecoveryFacts {
+    /// Finds out what has happened since the last recovery, which objects were deleted, and where
+    /// the data has split.
+    async fn history_round(&self, mut facts: ClusterFacts) -> HistoryFacts {
         let Self { request, context, connect, .. } = *self;
         facts.database = databases::with_raft_position(&facts).await;
-        facts.journal_state = overtaken::find_journal_state(&request.action, &facts);
-        if let JournalState::Abandoned { holds_api_server, .. } = facts.journal_state
+        let journal_state = overtaken::find_journal_state(&request.action, &facts);
+        if let JournalState::Abandoned { holds_api_server, .. } = journal_state
             && !holds_api_server
             && !facts.is_held
         {
@@ -243,49 +243,65 @@ impl Probe<'_> {
         }
 
         if facts.is_cluster_serving() {
-            let search = Box::pin(facts.backups.with_deferred_deletion_search(context));
-            facts.backups = self.wait_for("the repository", search).await;
+            let search = Box::pin(facts.host.backups.with_deferred_deletion_search(context));
+            facts.host.backups = self.wait_for("the repository", search).await;
         }
         facts.backups.recent_mass_deletion =
             Box::pin(deleted::find_remaining_deletion(context, connect, &facts)).await;
 
-        if let Some(original) = facts.original_if_repeated(&request.action, (context.clock)())
-            && original.exists()
-        {
-            facts.original_database = Some(original.to_owned());
-        }
-        facts
+        let original = facts.original_if_repeated(&request.action, (context.clock)());
+        let original_database = original.filter(|path| path.exists()).map(Path::to_owned);
+        let comparison = Box::pin(self.find_splits(&facts));
+        let (peer_split, backup_splits) =
+            self.wait_for("the comparison of the data", comparison).await;
+        HistoryFacts { cluster: facts, journal_state, original_database, backup_splits, peer_split }
     }
 
-    /// Finds the breaks that determine what a restore or a join would discard, and what may keep
-    /// this host's etcd from serving.
-    async fn outage_round(&self, mut facts: RecoveryFacts) -> RecoveryFacts {
-        let Self { request, context, reader, .. } = self;
-        if !request.action.replaces_data() {
-            return facts;
+    /// Finds the breaks that determine what a restore or a join would discard.
+    async fn find_splits(&self, facts: &ClusterFacts) -> (Option<Split>, Vec<Split>) {
+        let action = &self.request.action;
+        if !action.replaces_data() {
+            return (None, Vec::new());
         }
 
-        let may_restore =
-            !facts.is_cluster_serving() && !matches!(request.action, Action::Join(..));
-        let comparison = Box::pin(async {
-            let peer_split = reader.find_peer_split(&facts).await;
-            let backup_splits =
-                if may_restore { reader.find_backup_splits(&facts).await } else { Vec::new() };
-            (peer_split, backup_splits)
-        });
-        (facts.peer_split, facts.backup_splits) =
-            self.wait_for("the comparison of the data", comparison).await;
+        let peer_split = self.reader.find_peer_split(facts).await;
+        if facts.is_cluster_serving() || matches!(action, Action::Join(..)) {
+            return (peer_split, Vec::new());
+        }
+        (peer_split, self.reader.find_backup_splits(facts).await)
+    }
 
-        let inspection = Box::pin(obstacles::inspect_service(request, context, &facts));
-        let obstacles::Inspection { service, blocked_peer_urls, former_database } =
-            self.wait_for("the state of etcd", inspection).await;
-        RecoveryFacts { service, blocked_peer_urls, former_database, ..facts }
+    /// Finds what may keep this host's etcd from serving, and what runs elsewhere.
+    async fn outage_round(&self, facts: HistoryFacts, archive: ArchiveWatch) -> RecoveryFacts {
+        let Self { request, context, connect, .. } = *self;
+        let mut outage = None;
+        if request.action.replaces_data() {
+            let inspection = Box::pin(obstacles::inspect_service(request, context, &facts));
+            outage = self.wait_for("the state of etcd", inspection).await;
+        }
+
+        let members_declared_stopped = read_stop_declarations(context, &facts).await;
+        let is_archive_advancing = archive.is_advancing(request, context, &facts).await;
+        let mut filling_kind = None;
+        if request.mode == Mode::Diagnose
+            && let Some(status) = facts.own_status_if_serving()
+            && status.alarms.iter().any(Alarm::is_no_space)
+        {
+            filling_kind = describe_filling_kind(connect).await;
+        }
+        RecoveryFacts {
+            history: facts,
+            outage,
+            members_declared_stopped,
+            is_archive_advancing,
+            filling_kind,
+        }
     }
 }
 
 /// Returns the members that have recorded in the repository that they are stopped. A read error is
 /// reported as a notice.
-async fn read_stop_declarations(context: &Context<'_>, facts: &RecoveryFacts) -> Vec<MemberId> {
+async fn read_stop_declarations(context: &Context<'_>, facts: &HistoryFacts) -> Vec<MemberId> {
     let is_any_down = facts.current_peers().any(|peer| !peer.state.is_running());
     if !is_any_down || facts.backups.snapshot_manifest.is_none() {
         return Vec::new();

@@ -8,6 +8,7 @@ use etcdr_backup::archive::MassDeletion;
 use etcdr_backup::lookup::records::RecordEvidence;
 use etcdr_platform::kubeadm::host::{Host, MANIFESTS, StaticPod};
 use etcdr_platform::member::LocalMember;
+use etcdr_platform::status::ServiceStatus;
 use etcdr_platform::{SavedFiles, kubeadm};
 use etcdr_recovery::restore::members::MemberState::{
     ConnectionRefused, NoLogin, NoQuorum, NotReady, Serving, Unqueryable, Unreachable,
@@ -29,7 +30,10 @@ use super::plan::{
 };
 use super::preflight::Checks;
 use super::preflight::source::CheckedSource;
-use super::probe::facts::RecoveryFacts;
+use super::probe::declarations::StopDeclarations;
+use super::probe::facts::{
+    ClusterFacts, HistoryFacts, HostFacts, JournalState, OutageFacts, RecoveryFacts,
+};
 use super::report::findings::describe_restore_source;
 use super::request::{Action, JoinOptions, Mode, Request};
 use super::{Outcome, report};
@@ -120,12 +124,11 @@ fn healthy_facts() -> RecoveryFacts {
         is_former_member: false,
     };
 
-    let mut facts = RecoveryFacts::new("cp1".into(), "/d".into());
+    let mut facts =
+        HostFacts { member_name: "cp1".into(), data_dir: "/d".into(), ..HostFacts::default() };
     facts.member = Some(kubeadm_member(etcd));
     facts.backups.members = (1..=3).map(member).collect();
     facts.database = Some(database("/d", 100));
-    facts.own_member_state = Serving(status(100));
-    facts.peers = vec![peer(2), peer(3)];
     facts.backups.cluster_uid = Some("ours".into());
     facts.backups.cluster_id = Some(OLD_CLUSTER_ID);
     facts.backups.recovery_points = vec![RecoverPoint {
@@ -134,7 +137,49 @@ fn healthy_facts() -> RecoveryFacts {
         revision: Some(Revision(90)),
         what: String::new(),
     }];
+
+    let cluster = ClusterFacts {
+        host: facts,
+        own_member_state: Serving(status(100)),
+        peers: vec![peer(2), peer(3)],
+        port_holder: None,
+        stop_declarations: StopDeclarations::default(),
+        is_own_member_starting: false,
+        api_server_problems: Some(Vec::new()),
+        database_copies: Vec::new(),
+        are_backups_from_clone: false,
+    };
+    let history = HistoryFacts {
+        cluster,
+        journal_state: JournalState::Settled,
+        original_database: None,
+        backup_splits: Vec::new(),
+        peer_split: None,
+    };
+    RecoveryFacts {
+        history,
+        outage: None,
+        members_declared_stopped: Vec::new(),
+        is_archive_advancing: false,
+        filling_kind: None,
+    }
+}
+
+/// Sets foreign backups aside, as the probe does.
+fn without_foreign_backups(mut facts: RecoveryFacts) -> RecoveryFacts {
+    if facts.has_foreign_backups() {
+        facts.host = facts.host.clone().without_backups();
+    }
     facts
+}
+
+/// Returns the facts about the outage, as if they had been probed.
+fn outage_of(facts: &mut RecoveryFacts) -> &mut OutageFacts {
+    facts.outage.get_or_insert_with(|| OutageFacts {
+        service: ServiceStatus::default(),
+        blocked_peer_urls: Vec::new(),
+        former_database: None,
+    })
 }
 
 /// Returns the facts of the healthy cluster after applying `changes`.
@@ -421,7 +466,7 @@ fn host_problems_are_fixed_without_restore() {
 
 #[test]
 fn verdict_covers_the_api_server_the_address_and_a_starting_member() {
-    let api_down: FactsChange = |f| f.api_server_problems = vec!["not ready".into()];
+    let api_down: FactsChange = |f| f.api_server_problems = Some(vec!["not ready".into()]);
     let starting: FactsChange =
         |f| (f.own_member_state, f.is_own_member_starting) = (NotReady, true);
     let moved: FactsChange = |f| f.host_health.lost_address = Some([10, 0, 0, 1].into());
@@ -690,15 +735,16 @@ fn same_request_resumes_journal() {
 
 #[test]
 fn resumed_restore_names_api_servers_that_may_be_stopped() {
-    let mut stacked = healthy_facts().member.unwrap();
+    let mut stacked = healthy_facts().member.take().unwrap();
     stacked.profile.control_plane.as_mut().unwrap().has_api_server = true;
     let cases = [
         (stacked, ""),
-        (healthy_facts().member.unwrap(), "Start the API servers."),
+        (healthy_facts().member.take().unwrap(), "Start the API servers."),
         (generator::k3s_member(), "If you stopped API servers"),
     ];
     for (member, start) in cases {
-        let facts = RecoveryFacts { member: Some(member), ..healthy_facts() };
+        let mut facts = healthy_facts();
+        facts.member = Some(member);
         let impact = super::preflight::clients::ClientImpact::without_source(&facts);
         let advice = impact.api_server_advice().unwrap_or_default();
         assert!(advice.starts_with(start) && advice.is_empty() == start.is_empty(), "{advice}");
@@ -817,11 +863,8 @@ fn manual_steps_match_platform() {
         ),
     ];
     for (data_dir, in_order) in cases {
-        let facts = RecoveryFacts {
-            member: None,
-            data_dir: data_dir.into(),
-            ..facts_with(&[NO_DATA, PEERS_DOWN])
-        };
+        let mut facts = facts_with(&[NO_DATA, PEERS_DOWN]);
+        (facts.member, facts.data_dir) = (None, data_dir.into());
         let request = Request {
             data_dir: Some(data_dir.into()),
             unit: Some("e1".into()),

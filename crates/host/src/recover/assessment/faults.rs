@@ -153,7 +153,7 @@ impl Fault {
 
 /// Returns the fault to repair first, or `None` if etcd serves or if its data is the problem.
 pub(super) fn find_fault(facts: &RecoveryFacts) -> Option<Fault> {
-    let service = facts.service.as_ref()?;
+    let service = facts.service()?;
     // The old address explains whatever etcd has logged.
     if facts.moving().is_some() || facts.own_status_if_serving().is_some() {
         return None;
@@ -162,7 +162,7 @@ pub(super) fn find_fault(facts: &RecoveryFacts) -> Option<Fault> {
     if let Some(point) = &facts.host_health.unmounted_disk {
         return Some(Fault::NotMounted(point.clone()));
     }
-    if let Some(data) = &facts.former_database {
+    if let Some(data) = facts.former_database() {
         return Some(Fault::DataMoved(data.directory().to_owned()));
     }
     let is_intact = facts.local_revision().is_some() && !facts.serves_wrong_data();
@@ -258,13 +258,13 @@ fn fault_in_error(facts: &RecoveryFacts, error: String) -> Fault {
 /// Returns the reason why an etcd that is running has no quorum.
 fn fault_in_cluster(facts: &RecoveryFacts) -> Fault {
     if !facts.peers.is_empty()
-        && let Some(service) = &facts.service
+        && let Some(service) = facts.service()
         && let Some((file, problem)) = &service.rejected_certificate
     {
         Fault::PeerCertificate(file.clone(), problem)
     } else if !facts.has_running_majority() {
         Fault::PeersDown
-    } else if facts.blocked_peer_urls.is_empty() {
+    } else if blocked_urls(facts).is_empty() {
         Fault::Unknown
     } else {
         Fault::PeerUrlsBlocked(blocked_urls(facts))
@@ -274,7 +274,7 @@ fn fault_in_cluster(facts: &RecoveryFacts) -> Fault {
 /// Returns the faults which prove that etcd could not serve after a restore or a join.
 pub(crate) fn find_blockers(facts: &RecoveryFacts, is_join: bool) -> Vec<Fault> {
     let health = &facts.host_health;
-    let Some(service) = facts.service.clone() else { return Vec::new() };
+    let Some(service) = facts.service().cloned() else { return Vec::new() };
 
     let mut blockers = Vec::new();
     if let Some(directory) = &health.read_only_directory {
@@ -335,12 +335,14 @@ fn outlasts_recovery(facts: &RecoveryFacts, obstacle: &StartObstacle) -> bool {
 
 /// Returns `true` if this host cannot connect to the peer URLs of any running member.
 fn is_cut_off(facts: &RecoveryFacts) -> bool {
-    let blocked = &facts.blocked_peer_urls;
+    let Some(outage) = &facts.outage else { return false };
+    let blocked = &outage.blocked_peer_urls;
     let mut running = facts.current_peers().filter(|peer| peer.state.is_running());
     !blocked.is_empty()
         && running.all(|peer| blocked.iter().any(|(name, _)| *name == peer.member.name))
 }
 
 fn blocked_urls(facts: &RecoveryFacts) -> Vec<String> {
-    facts.blocked_peer_urls.iter().map(|(_, urls)| urls.clone()).collect()
+    let Some(outage) = &facts.outage else { return Vec::new() };
+    outage.blocked_peer_urls.iter().map(|(_, urls)| urls.clone()).collect()
 }

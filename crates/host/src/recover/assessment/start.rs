@@ -107,7 +107,7 @@ pub(crate) fn check_data(facts: &RecoveryFacts, fault: &Fault) -> StartCheck {
     if is_in_place && facts.local_revision().is_none() {
         return StartCheck::NotAMember;
     }
-    let data = if is_in_place { &facts.database } else { &facts.former_database };
+    let data = if is_in_place { facts.database.as_ref() } else { facts.former_database() };
     let (Some(data), Some(member)) = (data, &facts.member) else {
         return StartCheck::NotAMember;
     };

@@ -359,14 +359,14 @@ impl Case<'_> {
     /// wrong data. A restore or a join starts that program itself.
     fn start_manager(self) -> Vec<Step> {
         let Self { facts, assessment, .. } = self;
-        let in_service = facts.service.as_ref().and_then(|service| service.obstacles.first());
+        let in_service = facts.service().and_then(|service| service.obstacles.first());
         let Some(obstacle) = in_service.or(facts.host_health.stopped_manager.as_ref()) else {
             return Vec::new();
         };
 
         let cause = Cause::new(facts, Fault::CannotStart(obstacle.clone()));
         let starts_etcd = !facts.is_held && !facts.own_member_state.is_running();
-        if facts.service.is_none() || !starts_etcd {
+        if facts.service().is_none() || !starts_etcd {
             return self.first_repair(&cause.fault);
         }
         if cause.start.allows_start() {

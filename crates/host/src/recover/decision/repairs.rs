@@ -71,7 +71,7 @@ impl Case<'_> {
     pub(super) fn guarded_repair(self, fault: Fault) -> Vec<Step> {
         let facts = self.facts;
         let mut steps = self.first_repair(&fault);
-        if facts.service.is_none() || facts.is_held || facts.own_status_if_serving().is_some() {
+        if facts.service().is_none() || facts.is_held || facts.own_status_if_serving().is_some() {
             return steps;
         }
 
@@ -92,7 +92,7 @@ impl Case<'_> {
     pub(super) fn service(self) -> ServiceCommands {
         let facts = self.facts;
         let Some(member) = &facts.member else { return ServiceCommands::default() };
-        member.platform.commands(facts.service.as_ref(), facts.is_held)
+        member.platform.commands(facts.service(), facts.is_held)
     }
 
     /// Returns the steps on this host that repair a fault and start etcd.

@@ -9,7 +9,7 @@ use etcdr_repository::Identities;
 use etcdr_setup::support::wait::PollTimer;
 use tokio::time::{Instant, sleep};
 
-use super::facts::RecoveryFacts;
+use super::facts::ClusterFacts;
 use crate::recover::context::Context;
 use crate::recover::request::{Action, Request};
 
@@ -35,7 +35,7 @@ impl ArchiveWatch {
         &self,
         request: &Request,
         context: &Context<'_>,
-        facts: &RecoveryFacts,
+        facts: &ClusterFacts,
     ) -> bool {
         let Some(duration) = watch_duration(request, facts, self.started_at) else { return false };
         let Some(last) = facts.backups.last_archived_change else { return false };
@@ -68,7 +68,7 @@ impl ArchiveWatch {
 /// busy cluster is then still noticed, and an archive that has fallen silent is read only once.
 pub(crate) fn watch_duration(
     request: &Request,
-    facts: &RecoveryFacts,
+    facts: &ClusterFacts,
     now: DateTime<Utc>,
 ) -> Option<Duration> {
     let unreachable: Vec<_> =

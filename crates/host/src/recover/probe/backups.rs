@@ -394,8 +394,9 @@ impl AvailableBackups {
         self.disputed.clear();
         self.add_disputed(&seen.alternatives);
         for note in seen.notes {
-            if !self.notes.contains(&note.text) {
-                self.notes.push(note.text);
+            let text = note.text.to_string();
+            if !self.notes.contains(&text) {
+                self.notes.push(text);
             }
         }
 

@@ -14,7 +14,7 @@ use etcdr_schemas::report::RecoverPoint;
 use futures_util::TryStreamExt as _;
 use tokio::sync::OnceCell;
 
-use super::facts::RecoveryFacts;
+use super::facts::ClusterFacts;
 use super::split::{Holder, ObservedSide, Split};
 use crate::Error;
 use crate::recover::context::Context;
@@ -49,7 +49,7 @@ impl<'a> RecordReader<'a> {
 
     /// Returns the states of this host's member and of its peers, after looking up samples of the
     /// backups in every one that responds.
-    pub(crate) async fn sample_members(&self, facts: &RecoveryFacts) -> (MemberState, Vec<Peer>) {
+    pub(crate) async fn sample_members(&self, facts: &ClusterFacts) -> (MemberState, Vec<Peer>) {
         let mut own = facts.own_member_state.clone();
         let mut peers = facts.peers.clone();
         if facts.member_states().all(|state| state.status().is_none()) {
@@ -66,7 +66,7 @@ impl<'a> RecordReader<'a> {
     }
 
     /// Compares this host's data with a member of another lineage, if there is one.
-    pub(crate) async fn find_peer_split(&self, facts: &RecoveryFacts) -> Option<Split> {
+    pub(crate) async fn find_peer_split(&self, facts: &ClusterFacts) -> Option<Split> {
         let own_state = facts.own_state()?;
         let peer = facts.rival_peer()?;
         let own_records = self.own_records(facts).await;
@@ -81,7 +81,7 @@ impl<'a> RecordReader<'a> {
 
     /// Compares the backups with this host's data, and with the members or the later backups that a
     /// break separates from them.
-    pub(crate) async fn find_backup_splits(&self, facts: &RecoveryFacts) -> Vec<Split> {
+    pub(crate) async fn find_backup_splits(&self, facts: &ClusterFacts) -> Vec<Split> {
         let Some(saved_state) = facts.backup_state() else { return Vec::new() };
         let points = facts.backups.pinned_recovery_points();
         let others = self.read_compared_data(facts, &points).await;
@@ -108,7 +108,7 @@ impl<'a> RecordReader<'a> {
     /// Reads the data that a break may separate from the first of the recovery `points`.
     async fn read_compared_data(
         &self,
-        facts: &RecoveryFacts,
+        facts: &ClusterFacts,
         points: &[RecoverPoint],
     ) -> Vec<ComparedData> {
         let mut compared = Vec::new();
@@ -149,11 +149,11 @@ impl<'a> RecordReader<'a> {
     }
 
     /// Returns the records of the recovery point that the other data is compared with.
-    async fn backup_records(&self, facts: &RecoveryFacts) -> SharedRecords {
+    async fn backup_records(&self, facts: &ClusterFacts) -> SharedRecords {
         self.backup.get_or_init(|| self.read_first_backup(facts)).await.clone()
     }
 
-    async fn own_records(&self, facts: &RecoveryFacts) -> SharedRecords {
+    async fn own_records(&self, facts: &ClusterFacts) -> SharedRecords {
         self.own.get_or_init(|| self.read_own(facts)).await.clone()
     }
 
@@ -162,7 +162,7 @@ impl<'a> RecordReader<'a> {
         self.read_member(&connect).await.ok().map(Arc::new)
     }
 
-    async fn read_own(&self, facts: &RecoveryFacts) -> SharedRecords {
+    async fn read_own(&self, facts: &ClusterFacts) -> SharedRecords {
         if facts.own_member_state.status().is_some() {
             return self.read_member(self.connect).await.ok().map(Arc::new);
         }
@@ -176,7 +176,7 @@ impl<'a> RecordReader<'a> {
         RecordSummary::read(keys).await.ok().map(Arc::new)
     }
 
-    async fn read_first_backup(&self, facts: &RecoveryFacts) -> SharedRecords {
+    async fn read_first_backup(&self, facts: &ClusterFacts) -> SharedRecords {
         let points = facts.backups.pinned_recovery_points();
         self.read_backup(points.first()?).await
     }
@@ -211,7 +211,7 @@ async fn sample_member(saved: &RecordSummary, connect: &ConnectOptions, state: &
 }
 
 /// Returns `true` if a known break separates a member from the backups.
-fn is_apart(facts: &RecoveryFacts, member: &MemberState) -> bool {
+fn is_apart(facts: &ClusterFacts, member: &MemberState) -> bool {
     facts.break_from_backups(member).is_some()
 }
 

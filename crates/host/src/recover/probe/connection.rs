@@ -6,7 +6,7 @@ use etcdr_node::ConnectOptions;
 use etcdr_platform::saved::{find_saved_tls_files, use_saved_tls_files};
 use etcdr_restore_engine::outfile::OutFile;
 
-use super::facts::RecoveryFacts;
+use super::facts::HostFacts;
 use crate::Error;
 use crate::recover::context::Context;
 
@@ -17,7 +17,7 @@ use crate::recover::context::Context;
 /// These files exist until the returned handles are dropped.
 pub(crate) fn connect_options(
     context: &Context<'_>,
-    facts: &RecoveryFacts,
+    facts: &HostFacts,
 ) -> Result<(ConnectOptions, Vec<OutFile>), Error> {
     let mut connect = match &facts.member {
         Some(host) => host.connect.clone(),
@@ -46,7 +46,7 @@ pub(crate) fn connect_options(
 /// Creates a file in the temporary directory, or else in the spare directory.
 fn create_temporary_file(
     context: &Context<'_>,
-    facts: &RecoveryFacts,
+    facts: &HostFacts,
 ) -> Result<OutFile, etcdr_backup::Error> {
     if let Ok(file) = (context.new_file)(None) {
         return Ok(file);

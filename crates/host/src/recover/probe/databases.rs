@@ -7,7 +7,7 @@ use etcdr_repository::unpack;
 use etcdr_setup::support::skipped::SkippedData;
 use etcdr_setup::support::wait::PollTimer;
 
-use super::facts::RecoveryFacts;
+use super::facts::{ClusterFacts, HostFacts};
 use super::replay::try_wal_replay;
 use crate::Error;
 use crate::recover::context::Context;
@@ -24,7 +24,7 @@ pub(super) struct RestoreCandidates {
 /// Returns the requested database, which is read again if it is compressed or encrypted.
 pub(super) async fn read_packed_source(
     context: &Context<'_>,
-    facts: &RecoveryFacts,
+    facts: &HostFacts,
 ) -> Result<Option<LocalDatabase>, Error> {
     let Some(mut data) = facts.requested_database.clone() else { return Ok(None) };
     if unpack::is_plain(&data.path).is_ok_and(|is_plain| !is_plain) {
@@ -44,7 +44,7 @@ pub(super) async fn read_packed_source(
 /// there are other members, so it is replayed then.
 pub(super) async fn with_members_from_wal(
     context: &Context<'_>,
-    facts: &RecoveryFacts,
+    facts: &HostFacts,
 ) -> Option<LocalDatabase> {
     let mut data = facts.database.clone()?;
     if data.members.is_empty() && facts.backups.snapshot_manifest.is_none() {
@@ -54,7 +54,7 @@ pub(super) async fn with_members_from_wal(
 }
 
 /// Returns the member's database, with its Raft position if an interrupted recovery needs that.
-pub(super) async fn with_raft_position(facts: &RecoveryFacts) -> Option<LocalDatabase> {
+pub(super) async fn with_raft_position(facts: &HostFacts) -> Option<LocalDatabase> {
     let mut data = facts.database.clone()?;
     let is_pending =
         facts.journal.as_ref().is_some_and(|journal| journal.awaits_replacement(&facts.data_dir));
@@ -66,7 +66,7 @@ pub(super) async fn with_raft_position(facts: &RecoveryFacts) -> Option<LocalDat
 
 /// Returns the member's database. Every page is checked, unless the member serves and no restore
 /// was requested.
-pub(super) async fn check_own(request: &Request, facts: &RecoveryFacts) -> Option<LocalDatabase> {
+pub(super) async fn check_own(request: &Request, facts: &ClusterFacts) -> Option<LocalDatabase> {
     let mut data = facts.database.clone()?;
     if may_restore(request, facts) || facts.own_member_state.status_if_serving().is_none() {
         data.check_integrity().await;
@@ -81,7 +81,7 @@ pub(super) async fn find_candidates(
     request: &Request,
     context: &Context<'_>,
     layout: &HostLayout,
-    facts: &RecoveryFacts,
+    facts: &ClusterFacts,
 ) -> RestoreCandidates {
     let may_restore = may_restore(request, facts);
     let is_restore_explicit = request.force || request.action != Action::Recover;
@@ -115,8 +115,7 @@ pub(super) async fn find_candidates(
 
     let mut requested_database = facts.requested_database.clone();
     if !lists_sources {
-        let database_copies = facts.database_copies.clone();
-        return RestoreCandidates { database, database_copies, requested_database };
+        return RestoreCandidates { database, database_copies: Vec::new(), requested_database };
     }
 
     let database_copies = local::find_database_copies(&facts.data_dir, layout).await;
@@ -132,7 +131,7 @@ pub(super) async fn find_candidates(
     RestoreCandidates { database, database_copies, requested_database }
 }
 
-fn may_restore(request: &Request, facts: &RecoveryFacts) -> bool {
+fn may_restore(request: &Request, facts: &ClusterFacts) -> bool {
     match request.action {
         Action::RestoreBackup(_) | Action::RestoreDirectory(_) | Action::Undo => true,
         Action::Recover => request.force || facts.own_status_if_serving().is_none(),

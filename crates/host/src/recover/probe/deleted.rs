@@ -7,7 +7,7 @@ use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::pb::etcd::RangeRequest;
 use tokio::task::spawn_blocking;
 
-use super::facts::RecoveryFacts;
+use super::facts::ClusterFacts;
 use crate::recover::context::Context;
 
 /// The maximum number of keys in one response.
@@ -18,7 +18,7 @@ const MAX_KEYS_PER_PAGE: i64 = 1000;
 pub(super) async fn find_remaining_deletion(
     context: &Context<'_>,
     connect: &ConnectOptions,
-    facts: &RecoveryFacts,
+    facts: &ClusterFacts,
 ) -> Option<MassDeletion> {
     let deletion = facts.backups.recent_mass_deletion.as_ref()?;
     let keys = &deletion.keys;
@@ -40,7 +40,7 @@ pub(super) async fn find_remaining_deletion(
 /// newer.
 async fn missing_from_stored_data(
     context: &Context<'_>,
-    facts: &RecoveryFacts,
+    facts: &ClusterFacts,
     keys: Vec<String>,
 ) -> Option<Vec<String>> {
     let source = if let Some(data) = &facts.database

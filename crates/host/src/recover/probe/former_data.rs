@@ -6,7 +6,7 @@ use etcdr_platform::peer_urls::has_any_peer_url;
 use etcdr_platform::unmanaged::DEFAULT_DATA_DIRS;
 use etcdr_schemas::Revision;
 
-use super::facts::RecoveryFacts;
+use super::facts::HistoryFacts;
 use super::replay::try_wal_replay;
 use crate::recover::context::Context;
 use crate::recover::host::local::{LocalDatabase, WalReplayState};
@@ -18,7 +18,7 @@ const RPM_DATA_DIR: &str = "/var/lib/etcd/default.etcd";
 /// and in the default ones.
 pub(super) async fn find_former_database(
     context: &Context<'_>,
-    facts: &RecoveryFacts,
+    facts: &HistoryFacts,
 ) -> Option<LocalDatabase> {
     let member = facts.member.as_ref()?;
     // A container may have the default URLs, like a package's etcd in the default directories.
@@ -58,6 +58,6 @@ pub(super) async fn find_former_database(
 
 /// Returns `true` if the member is empty, unless the backups show that it last served from its
 /// current directory. Any other directory then has only an old copy.
-pub(crate) fn may_have_moved(facts: &RecoveryFacts) -> bool {
+pub(crate) fn may_have_moved(facts: &HistoryFacts) -> bool {
     facts.has_started_empty() && facts.backups.saved_data_dirs.last() != Some(&facts.data_dir)
 }

@@ -14,7 +14,7 @@ use etcdr_repository::HostFile;
 use etcdr_schemas::Revision;
 
 use super::backups::AvailableBackups;
-use super::facts::RecoveryFacts;
+use super::facts::HostFacts;
 use super::health::read_host_health;
 use super::login::add_login;
 use super::search::member_search;
@@ -32,7 +32,7 @@ pub(super) fn read_host_facts(
     mut backups: AvailableBackups,
     record: Option<&Record>,
     staged: &[HostFile],
-) -> Result<RecoveryFacts, Error> {
+) -> Result<HostFacts, Error> {
     let view = HostView::Restored {
         saved: &mut backups.host_files,
         staged,
@@ -93,7 +93,7 @@ pub(super) fn read_host_facts(
 
     let is_file_requested =
         matches!(&request.action, Action::RestoreDirectory(path) if path.is_file());
-    Ok(RecoveryFacts {
+    Ok(HostFacts {
         // The database may be unreadable: a member that has just joined has written only its WAL.
         is_stopped_with_original_data: is_untouched && database.is_some(),
         is_held,
@@ -107,7 +107,9 @@ pub(super) fn read_host_facts(
         backups,
         journal,
         set_aside: if request.ignores_units { None } else { SetAside::read()? },
-        ..RecoveryFacts::new(name, data_dir)
+        member_name: name,
+        data_dir,
+        ..HostFacts::default()
     })
 }
 

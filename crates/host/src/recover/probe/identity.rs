@@ -12,14 +12,15 @@ use etcdr_platform::status::{Persistence, Removal, StartObstacle};
 use etcdr_platform::this_host::{has_url, lacks_address};
 use etcdr_recovery::restore::members::{MemberState, MemberStatus, Peer, is_same_host};
 use etcdr_restore_engine::check::data_dir::is_in_use;
+use etcdr_schemas::ClusterId;
 use etcdr_schemas::manifest::Member;
 
-use super::facts::RecoveryFacts;
+use super::facts::{ClusterFacts, HostFacts};
 use crate::recover::host::relocation::{Proposal, peer_address};
 
 /// Returns `true` if a listed member runs on this host. A member with this host's name at an
 /// address of another machine does not, unless its data is here.
-pub(super) fn is_own_member(facts: &RecoveryFacts, host: &LocalMember, member: &Member) -> bool {
+pub(super) fn is_own_member(facts: &HostFacts, host: &LocalMember, member: &Member) -> bool {
     if has_any_peer_url(member, &host.peer_urls) {
         return true;
     }
@@ -45,7 +46,7 @@ pub(super) fn leads_elsewhere(host: &LocalMember, endpoint: &str) -> bool {
 
 /// Returns the obstacle that another etcd is, if it answers for this host's stopped member.
 pub(super) async fn find_impostor(
-    facts: &RecoveryFacts,
+    facts: &HostFacts,
     connect: &ConnectOptions,
     answer: &MemberState,
 ) -> Option<StartObstacle> {
@@ -72,7 +73,7 @@ pub(super) async fn find_impostor(
 }
 
 /// Returns `true` if the member lists may have addresses that the cluster has given up.
-pub(super) fn may_meet_strangers(facts: &RecoveryFacts) -> bool {
+pub(super) fn may_meet_strangers(facts: &HostFacts) -> bool {
     facts.moving().is_some()
         || facts.last_move().is_some()
         || facts.member.is_none() && !facts.backups.saved_hosts.is_empty()
@@ -80,14 +81,16 @@ pub(super) fn may_meet_strangers(facts: &RecoveryFacts) -> bool {
 
 /// Treats the peers as unreachable whose addresses now belong to machines outside the cluster.
 pub(super) async fn dismiss_strangers(
-    facts: &RecoveryFacts,
+    facts: &HostFacts,
     connect: &ConnectOptions,
+    own_state: &MemberState,
     peers: &mut [Peer],
 ) {
+    let known_ids = [facts.backups.cluster_id, facts.cluster_id_given(own_state)];
     for peer in peers {
         let is_stranger = match &peer.state {
             MemberState::Serving(status) | MemberState::NoQuorum(status) => {
-                is_stranger(facts, peer, status)
+                is_stranger(&known_ids, peer, status)
             }
             MemberState::Unqueryable(_) if connect.cacert.is_some() => {
                 has_unknown_issuer(&connect.with_endpoint(peer.client_url())).await
@@ -113,15 +116,18 @@ async fn has_unknown_issuer(connect: &ConnectOptions) -> bool {
 
 /// Returns `true` if the etcd at a peer's address has neither the cluster's CA nor its ID, nor the
 /// name that the peer would keep in a restore.
-pub(crate) fn is_stranger(facts: &RecoveryFacts, peer: &Peer, status: &MemberStatus) -> bool {
-    let known_ids = [facts.backups.cluster_id, facts.own_cluster_id()];
+pub(crate) fn is_stranger(
+    known_ids: &[Option<ClusterId>],
+    peer: &Peer,
+    status: &MemberStatus,
+) -> bool {
     !peer.client_url().starts_with("https")
         && !known_ids.contains(&Some(status.cluster_id))
         && status.members.iter().all(|member| member.name != peer.member.name)
 }
 
 /// Returns the address that the settings or the member list have, and that this host has lost.
-pub(super) fn former_address(facts: &RecoveryFacts) -> Option<IpAddr> {
+pub(super) fn former_address(facts: &HostFacts) -> Option<IpAddr> {
     let host = facts.member.as_ref()?;
     if facts.host_health.lost_address.is_some() {
         return facts.host_health.lost_address;
@@ -143,7 +149,7 @@ pub(super) fn former_address(facts: &RecoveryFacts) -> Option<IpAddr> {
 
 /// Chooses the saved host that a machine without settings should take over: one that is or was a
 /// member, and that runs nowhere.
-pub(crate) fn propose_takeover(facts: &RecoveryFacts, host_name: &str) -> Option<Proposal> {
+pub(crate) fn propose_takeover(facts: &ClusterFacts, host_name: &str) -> Option<Proposal> {
     let owner = facts.stored_member();
     let mut lost = Vec::new();
     for member in facts.backups.saved_hosts.iter().map(|saved| &saved.member) {

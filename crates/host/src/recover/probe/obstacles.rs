@@ -9,27 +9,18 @@ use etcdr_platform::status::{ProcessState, ServiceStatus};
 use etcdr_recovery::restore::members::find_blocked_peer_urls;
 use etcdr_restore_engine::LockHolder;
 
-use super::facts::RecoveryFacts;
+use super::facts::{ClusterFacts, HistoryFacts, OutageFacts};
 use super::former_data::find_former_database;
 use crate::recover::context::Context;
-use crate::recover::host::local::LocalDatabase;
 use crate::recover::request::{Action, Request};
-
-/// The findings about this host's etcd. [`RecoveryFacts`] describes the fields.
-#[derive(Default)]
-pub(super) struct Inspection {
-    pub(super) service: Option<ServiceStatus>,
-    pub(super) blocked_peer_urls: Vec<(String, String)>,
-    pub(super) former_database: Option<LocalDatabase>,
-}
 
 /// Reads the state of etcd's service, and the causes for which etcd waits without an error.
 pub(super) async fn inspect_service(
     request: &Request,
     context: &Context<'_>,
-    facts: &RecoveryFacts,
-) -> Inspection {
-    let Some(member) = &facts.member else { return Inspection::default() };
+    facts: &HistoryFacts,
+) -> Option<OutageFacts> {
+    let member = facts.member.as_ref()?;
     let mut service = member.platform.inspect().await;
     if let Some(port_holder) = &facts.port_holder {
         service.obstacles.insert(0, port_holder.clone());
@@ -39,20 +30,20 @@ pub(super) async fn inspect_service(
     }
     service.rejected_certificate = find_rejected_certificate(member).await;
 
-    let mut inspection = Inspection { service: Some(service), ..Inspection::default() };
+    let mut outage = OutageFacts { service, blocked_peer_urls: Vec::new(), former_database: None };
     if facts.own_status_if_serving().is_none() {
-        inspection.blocked_peer_urls = find_blocked_peer_urls(facts.current_peers()).await;
+        outage.blocked_peer_urls = find_blocked_peer_urls(facts.current_peers()).await;
         if request.action == Action::Recover {
-            inspection.former_database = find_former_database(context, facts).await;
+            outage.former_database = find_former_database(context, facts).await;
         }
     }
-    inspection
+    Some(outage)
 }
 
 /// Describes the API servers, if etcd serves here and this host's API server is not ready.
 pub(super) async fn find_api_server_problems(
     context: &Context<'_>,
-    facts: &RecoveryFacts,
+    facts: &ClusterFacts,
 ) -> Vec<String> {
     let Some(member) = &facts.member else { return Vec::new() };
     if facts.own_status_if_serving().is_none() {

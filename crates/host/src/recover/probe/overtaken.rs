@@ -5,7 +5,7 @@
 
 use etcdr_schemas::{Revision, Term};
 
-use super::facts::{JournalState, RecoveryFacts};
+use super::facts::{ClusterFacts, JournalState};
 use crate::recover::host::journal::{Journal, Origin};
 use crate::recover::request::Action;
 
@@ -13,7 +13,7 @@ use crate::recover::request::Action;
 const RESTORE_TERM: Term = Term(1);
 
 /// Determines whether an interrupted recovery would still replace the data, and whether it may.
-pub(super) fn find_journal_state(action: &Action, facts: &RecoveryFacts) -> JournalState {
+pub(super) fn find_journal_state(action: &Action, facts: &ClusterFacts) -> JournalState {
     let Some(journal) = &facts.journal else { return JournalState::Settled };
     if !journal.awaits_replacement(&facts.data_dir) {
         return JournalState::Settled;
@@ -30,7 +30,7 @@ pub(super) fn find_journal_state(action: &Action, facts: &RecoveryFacts) -> Jour
 /// Returns the reason to abandon a `journal` that has not replaced the data yet, if there is one.
 pub(crate) fn find_overtaking(
     action: &Action,
-    facts: &RecoveryFacts,
+    facts: &ClusterFacts,
     journal: &Journal,
 ) -> Option<String> {
     if let Some(revision) = revision_if_ever_started(facts) {
@@ -78,7 +78,7 @@ pub(crate) fn find_overtaking(
 }
 
 /// Returns the revision of this host's member, unless etcd has never run on its data.
-fn revision_if_ever_started(facts: &RecoveryFacts) -> Option<Revision> {
+fn revision_if_ever_started(facts: &ClusterFacts) -> Option<Revision> {
     // The recovery may have been killed between the restore and its receipt.
     if let Some(data) = &facts.database
         && let Some((term, _)) = data.raft_position
@@ -91,7 +91,7 @@ fn revision_if_ever_started(facts: &RecoveryFacts) -> Option<Revision> {
 }
 
 /// Returns `true` if this host's member, which is at `revision`, has gone on since the stop.
-fn has_advanced(facts: &RecoveryFacts, journal: &Journal, revision: Revision) -> bool {
+fn has_advanced(facts: &ClusterFacts, journal: &Journal, revision: Revision) -> bool {
     match journal.own_revision.or(journal.highest_revision) {
         Some(at_stop) => revision > at_stop,
         // With its manifest parked, etcd has not been started again, but has yet to stop.
@@ -101,7 +101,7 @@ fn has_advanced(facts: &RecoveryFacts, journal: &Journal, revision: Revision) ->
 
 /// Returns `true` if this host's data has been replaced, as by `etcdctl snapshot restore`. Its
 /// `revision` then says nothing about new writes, unless the database is empty.
-fn has_other_data(facts: &RecoveryFacts, journal: &Journal, revision: Revision) -> bool {
+fn has_other_data(facts: &ClusterFacts, journal: &Journal, revision: Revision) -> bool {
     let Some(data) = &facts.database else { return false };
     if revision <= Revision::FIRST {
         return false;

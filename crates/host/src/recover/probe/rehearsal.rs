@@ -5,7 +5,7 @@ use etcdr_platform::relocation::MoveObstacle;
 use etcdr_platform::this_host::has_address;
 use etcdr_schemas::Revision;
 
-use super::facts::RecoveryFacts;
+use super::facts::HostFacts;
 use crate::recover::host::relocation::peer_address;
 
 const DATA_ONLY_ADVICE: &str = "To rehearse with only the data, see docs/how-to/rehearse.md.";
@@ -17,7 +17,7 @@ pub(crate) fn can_rehearse(member: &LocalMember) -> bool {
 }
 
 /// Returns `true` if this machine has the address of a member in the backups.
-pub(crate) fn has_production_address(facts: &RecoveryFacts) -> bool {
+pub(crate) fn has_production_address(facts: &HostFacts) -> bool {
     let mut addresses = facts.backups.members.iter().filter_map(peer_address);
     addresses.any(|address| !address.is_loopback() && has_address(address))
 }
@@ -25,7 +25,7 @@ pub(crate) fn has_production_address(facts: &RecoveryFacts) -> bool {
 /// Returns the saved host that a rehearsal copies. `is_set_up` means that this machine has the
 /// settings of a member or of a Node.
 pub(crate) fn choose_host(
-    facts: &RecoveryFacts,
+    facts: &HostFacts,
     requested: Option<&str>,
     is_set_up: bool,
 ) -> Result<String, MoveObstacle> {
@@ -55,7 +55,7 @@ pub(crate) fn choose_host(
 }
 
 /// Returns the reason why this machine is not a spare one, as a clause.
-fn find_sign_of_use(facts: &RecoveryFacts, is_set_up: bool) -> Option<&'static str> {
+fn find_sign_of_use(facts: &HostFacts, is_set_up: bool) -> Option<&'static str> {
     if is_set_up || facts.external_etcd.is_some() {
         return Some("it is set up as a host of a cluster");
     }

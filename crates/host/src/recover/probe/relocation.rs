@@ -21,7 +21,7 @@ use etcdr_schemas::{Revision, SnapshotId};
 
 use super::backups::AvailableBackups;
 use super::connection::connect_options;
-use super::facts::RecoveryFacts;
+use super::facts::{ClusterFacts, HostFacts};
 use super::host::read_host_facts;
 use super::identity::{former_address, propose_takeover};
 use super::new_address::LocalAddresses;
@@ -45,7 +45,7 @@ pub(super) struct HostReader<'a> {
 
 impl HostReader<'_> {
     /// Returns the facts of this host, after the move that is unfinished, requested or needed.
-    pub(super) async fn read(mut self) -> Result<RecoveryFacts, Error> {
+    pub(super) async fn read(mut self) -> Result<HostFacts, Error> {
         let request = self.request;
         let mut facts = self.read_with(&[])?;
         if facts.is_rehearsal() {
@@ -100,7 +100,7 @@ impl HostReader<'_> {
     }
 
     /// Returns the facts of this machine as a copy of a saved host that cannot reach its cluster.
-    async fn plan_rehearsal(mut self, facts: &RecoveryFacts) -> Result<RecoveryFacts, Error> {
+    async fn plan_rehearsal(mut self, facts: &HostFacts) -> Result<HostFacts, Error> {
         let request = self.request;
         let is_set_up = has_own_settings(facts) || rehearsal::is_node(&request.manifests);
         let host = choose_host(facts, request.move_from.as_deref(), is_set_up)?;
@@ -126,7 +126,7 @@ impl HostReader<'_> {
     }
 
     /// Returns the facts of a machine that has a rehearsal. It never gets the other saved files.
-    fn read_rehearsed(mut self, facts: &RecoveryFacts) -> Result<RecoveryFacts, Error> {
+    fn read_rehearsed(mut self, facts: &HostFacts) -> Result<HostFacts, Error> {
         self.backups.host_files = None;
         match unfinished_move(self.request, facts) {
             Some(record) => self.read_resumed(record.clone()),
@@ -134,7 +134,7 @@ impl HostReader<'_> {
         }
     }
 
-    fn read_with(&self, staged: &[HostFile]) -> Result<RecoveryFacts, Error> {
+    fn read_with(&self, staged: &[HostFile]) -> Result<HostFacts, Error> {
         read_host_facts(
             self.request,
             self.context,
@@ -145,7 +145,7 @@ impl HostReader<'_> {
     }
 
     /// Returns the move that this host needs, unless the operator has ordered something else.
-    async fn propose(&self, facts: &RecoveryFacts) -> Result<Option<Proposal>, Error> {
+    async fn propose(&self, facts: &HostFacts) -> Result<Option<Proposal>, Error> {
         let Self { request, context, .. } = *self;
         if request.mode == Mode::Execute && request.action != Action::Recover {
             return Ok(None);
@@ -168,9 +168,9 @@ impl HostReader<'_> {
         }
 
         // The package's member may have the name of a saved host, and is not that host.
-        let blank = RecoveryFacts { member: None, ..facts.clone() };
+        let blank = HostFacts { member: None, ..facts.clone() };
         let (connect, _credentials) = connect_options(context, &blank)?;
-        let (blank, _) = read_members(request, context, &connect, &blank).await.add_to(blank);
+        let (blank, _) = read_members(request, context, &connect, blank).await;
         Ok(propose_takeover(&blank, &context.host_name))
     }
 
@@ -204,7 +204,7 @@ impl HostReader<'_> {
     /// Plans the move of the member `host`. Returns `None` if this host needs none.
     async fn plan_move(
         &self,
-        facts: &RecoveryFacts,
+        facts: &HostFacts,
         host: &str,
     ) -> Result<Option<Relocation>, MoveObstacle> {
         let Some(member) = select_member(facts, host)? else { return Ok(None) };
@@ -247,15 +247,12 @@ impl HostReader<'_> {
     /// Plans the renewal of expired certificates that the diagnosis of the files on this host's
     /// disk does not cover: the saved ones, and those in kubeconfigs. On a machine with the old
     /// address but another name, the Node also keeps its name.
-    async fn plan_renewal(
-        &self,
-        facts: &RecoveryFacts,
-    ) -> Result<Option<Relocation>, MoveObstacle> {
+    async fn plan_renewal(&self, facts: &HostFacts) -> Result<Option<Relocation>, MoveObstacle> {
         let health = &facts.host_health;
         let is_diagnosed = !health.expired_certificates.is_empty()
             || !health.expired_member_certificates.is_empty();
         let Some(member) = &facts.member else { return Ok(None) };
-        if is_diagnosed || health.lost_address.is_some() || facts.unfinished_journal().is_some() {
+        if is_diagnosed || health.lost_address.is_some() || facts.interrupted_journal().is_some() {
             return Ok(None);
         }
 
@@ -273,7 +270,7 @@ impl HostReader<'_> {
 
     fn plan_files(
         &self,
-        facts: &RecoveryFacts,
+        facts: &HostFacts,
         member: &LocalMember,
         record: &MoveRecord,
     ) -> Result<FileChanges, MoveObstacle> {
@@ -290,7 +287,7 @@ impl HostReader<'_> {
 
     async fn check_issuer(
         &self,
-        facts: &RecoveryFacts,
+        facts: &HostFacts,
         member: &LocalMember,
         relocation: Relocation,
     ) -> Result<Option<Relocation>, MoveObstacle> {
@@ -305,7 +302,7 @@ impl HostReader<'_> {
     /// setting is often outdated, so it counts only if the settings have just been updated.
     fn peer_changes(
         &self,
-        facts: &RecoveryFacts,
+        facts: &HostFacts,
         member: &LocalMember,
         trusts_settings: bool,
     ) -> Result<BTreeMap<String, AddressChange>, MoveObstacle> {
@@ -335,7 +332,7 @@ impl HostReader<'_> {
         Ok(changes)
     }
 
-    fn read_resumed(mut self, record: MoveRecord) -> Result<RecoveryFacts, Error> {
+    fn read_resumed(mut self, record: MoveRecord) -> Result<HostFacts, Error> {
         let mut changes = FileChanges::default();
         if let Some(path) = &record.swap {
             let swap = FileSwap::load(path)?;
@@ -345,7 +342,7 @@ impl HostReader<'_> {
         self.read_moved(Relocation { record, changes, is_renewal: false })
     }
 
-    fn read_moved(&mut self, relocation: Relocation) -> Result<RecoveryFacts, Error> {
+    fn read_moved(&mut self, relocation: Relocation) -> Result<HostFacts, Error> {
         let edited = &relocation.changes.edited;
         let mut files = self.backups.saved_files().to_vec();
         overlay(&mut files, edited);
@@ -389,8 +386,8 @@ impl HostReader<'_> {
 }
 
 /// Returns the move of an interrupted recovery, unless this host's address has changed again.
-fn unfinished_move<'f>(request: &Request, facts: &'f RecoveryFacts) -> Option<&'f MoveRecord> {
-    let record = facts.unfinished_journal()?.moved.as_ref()?;
+fn unfinished_move<'f>(request: &Request, facts: &'f HostFacts) -> Option<&'f MoveRecord> {
+    let record = facts.interrupted_journal()?.moved.as_ref()?;
     let is_same = request.move_from.as_ref().is_none_or(|host| *host == record.host)
         && request.address.is_none_or(|address| address == record.to)
         && !lacks_address(record.to);
@@ -401,7 +398,7 @@ fn unfinished_move<'f>(request: &Request, facts: &'f RecoveryFacts) -> Option<&'
 }
 
 /// Returns `true` if the member's settings are on this machine's disk.
-fn has_own_settings(facts: &RecoveryFacts) -> bool {
+fn has_own_settings(facts: &HostFacts) -> bool {
     let Some(member) = &facts.member else { return false };
     let restorable = &facts.host_health.restorable_files;
     let files = member.platform.commands(None, false).settings_files;
@@ -409,7 +406,7 @@ fn has_own_settings(facts: &RecoveryFacts) -> bool {
 }
 
 /// Returns the address of the member `name` in this host's database, or else in the backups.
-fn listed_address(facts: &RecoveryFacts, name: &str) -> Option<IpAddr> {
+fn listed_address(facts: &HostFacts, name: &str) -> Option<IpAddr> {
     let stored = facts.database.iter().flat_map(|data| &data.members);
     let member = stored.chain(&facts.backups.members).find(|member| member.name == name)?;
     peer_address(member)
@@ -418,7 +415,7 @@ fn listed_address(facts: &RecoveryFacts, name: &str) -> Option<IpAddr> {
 /// Returns the member that has the settings of `host`, or `None` if this machine has been set up as
 /// another member, and so takes over nothing.
 fn select_member<'f>(
-    facts: &'f RecoveryFacts,
+    facts: &'f HostFacts,
     host: &str,
 ) -> Result<Option<&'f LocalMember>, MoveObstacle> {
     if let Some(owner) = facts.stored_member()
@@ -514,7 +511,7 @@ async fn check_names_lead_here(
 }
 
 /// Returns an obstacle if the member that is to move still runs on another machine.
-pub(crate) fn find_running_old_machine(facts: &RecoveryFacts) -> Option<MoveObstacle> {
+pub(crate) fn find_running_old_machine(facts: &ClusterFacts) -> Option<MoveObstacle> {
     let peer = facts.running_old_machine()?;
     Some(MoveObstacle::new(
         format!("{} at {} {}", peer.member.name, peer.client_url(), peer.state.describe()),

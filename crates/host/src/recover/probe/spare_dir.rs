@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use super::facts::RecoveryFacts;
+use super::facts::HostFacts;
 use crate::recover::context::Context;
 
 /// The room for what a WAL or the archived changes add to a small database.
 const MIN_ROOM_BYTES: u64 = 1 << 20;
 
 /// Returns the data directory if only its disk has room, and `None` for the temporary directory.
-pub(super) fn find_spare_dir(context: &Context<'_>, facts: &RecoveryFacts) -> Option<PathBuf> {
+pub(super) fn find_spare_dir(context: &Context<'_>, facts: &HostFacts) -> Option<PathBuf> {
     if !has_ample_room(context, facts, None)
         && has_ample_room(context, facts, Some(&facts.data_dir))
     {
@@ -21,7 +21,7 @@ pub(super) fn find_spare_dir(context: &Context<'_>, facts: &RecoveryFacts) -> Op
 /// Returns `true` if temporary files `near` a directory can hold a base and the replayed database.
 pub(crate) fn has_ample_room(
     context: &Context<'_>,
-    facts: &RecoveryFacts,
+    facts: &HostFacts,
     near: Option<&Path>,
 ) -> bool {
     let mut largest_bytes = 0;

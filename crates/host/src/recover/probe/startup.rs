@@ -8,7 +8,7 @@ use etcdr_recovery::restore::members::{MemberState, query_member_state};
 use etcdr_setup::support::wait::PollTimer;
 use futures_util::future::join_all;
 
-use super::facts::RecoveryFacts;
+use super::facts::ClusterFacts;
 use crate::recover::context::Context;
 use crate::recover::host::local::LocalDatabase;
 
@@ -23,7 +23,7 @@ const LEADER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) async fn wait_for_own_member(
     context: &Context<'_>,
     connect: &ConnectOptions,
-    facts: &RecoveryFacts,
+    facts: &ClusterFacts,
 ) -> (Option<LocalDatabase>, Option<bool>) {
     let reachable =
         facts.peers.iter().filter(|peer| peer.state != MemberState::Unreachable).count();
@@ -58,7 +58,7 @@ async fn is_serving(connect: &ConnectOptions) -> bool {
 pub(crate) async fn wait_for_election(
     context: &Context<'_>,
     connect: &ConnectOptions,
-    facts: &RecoveryFacts,
+    facts: &ClusterFacts,
 ) -> bool {
     let Some(limit) = election_wait(facts) else { return false };
     // The diagnosis depends on this host's member if that takes part.
@@ -84,7 +84,7 @@ pub(crate) async fn wait_for_election(
 }
 
 /// Returns the longest wait for an election, or `None` if none can change the diagnosis.
-pub(crate) fn election_wait(facts: &RecoveryFacts) -> Option<Duration> {
+pub(crate) fn election_wait(facts: &ClusterFacts) -> Option<Duration> {
     let own = &facts.own_member_state;
     let states: Vec<_> = facts.current_peers().map(|peer| &peer.state).chain([own]).collect();
     let mut running_count = states.iter().filter(|state| state.is_running()).count();

@@ -1,7 +1,6 @@
 //! Finds the members of the cluster, and tells the current ones from the former ones.
 
 use etcdr_node::ConnectOptions;
-use etcdr_platform::status::StartObstacle;
 use etcdr_platform::this_host;
 use etcdr_recovery::restore::members::{self, MemberState, MemberStatus, Peer, is_same_host};
 use etcdr_schemas::address::port_of;
@@ -11,44 +10,24 @@ use etcdr_setup::support::peer_addresses::PeerAddresses;
 use etcdr_setup::support::skipped::SkippedData;
 
 use super::declarations::StopDeclarations;
-use super::facts::RecoveryFacts;
+use super::facts::{ClusterFacts, HostFacts};
 use super::identity;
 use crate::recover::context::Context;
 use crate::recover::host::local::LocalDatabase;
 use crate::recover::host::relocation::MoveRecord;
 use crate::recover::request::Request;
 
-/// The answers of the members.
-pub(super) struct MemberSurvey {
-    own_state: MemberState,
-    port_holder: Option<StartObstacle>,
-    peers: Vec<Peer>,
-    stop_declarations: StopDeclarations,
-    /// The members that are listed anywhere but in the journal.
-    listed: Vec<Member>,
-}
-
-impl MemberSurvey {
-    /// Returns the facts with these answers, and the listed members.
-    pub(super) fn add_to(self, mut facts: RecoveryFacts) -> (RecoveryFacts, Vec<Member>) {
-        facts.database = facts.database.map(|data| complete_if_changing(data, &self.own_state));
-        facts.own_member_state = self.own_state;
-        facts.port_holder = self.port_holder;
-        facts.peers = self.peers;
-        facts.stop_declarations = self.stop_declarations;
-        (facts, self.listed)
-    }
-}
-
 /// Queries this host's member, and every member listed in the backups, on disk, in the journal or
 /// by another member. This host's member list is not enough, because a member that has lost its
-/// data may have started a new cluster.
+/// data may have started a new cluster. Also returns the members that are listed anywhere but in
+/// the journal.
 pub(super) async fn read_members(
     request: &Request,
     context: &Context<'_>,
     connect: &ConnectOptions,
-    facts: &RecoveryFacts,
-) -> MemberSurvey {
+    mut host: HostFacts,
+) -> (ClusterFacts, Vec<Member>) {
+    let facts = &host;
     let mut recorded = facts.backups.members.clone();
     if let Some(data) = &facts.database {
         recorded.extend_from_slice(&data.members);
@@ -77,7 +56,7 @@ pub(super) async fn read_members(
         own_state = MemberState::ConnectionRefused;
     }
     if identity::may_meet_strangers(facts) {
-        identity::dismiss_strangers(facts, connect, &mut peers).await;
+        identity::dismiss_strangers(facts, connect, &own_state, &mut peers).await;
     }
 
     // Running members also list the members that were added after the last snapshot.
@@ -119,11 +98,24 @@ pub(super) async fn read_members(
         own_member: listed.iter().find(|member| is_own(context, connect, facts, member)).cloned(),
         other_members: peers.iter().map(|peer| peer.member.clone()).collect(),
     };
-    MemberSurvey { own_state, port_holder, peers, stop_declarations, listed }
+
+    host.database = host.database.map(|data| complete_if_changing(data, &own_state));
+    let facts = ClusterFacts {
+        host,
+        own_member_state: own_state,
+        port_holder,
+        peers,
+        stop_declarations,
+        is_own_member_starting: false,
+        api_server_problems: None,
+        database_copies: Vec::new(),
+        are_backups_from_clone: false,
+    };
+    (facts, listed)
 }
 
 /// Returns the `members` with the addresses that they have after this run's move, if there is one.
-fn readdress(facts: &RecoveryFacts, members: Vec<Member>) -> Vec<Member> {
+fn readdress(facts: &HostFacts, members: Vec<Member>) -> Vec<Member> {
     let Some(record) = facts.moving() else { return members };
     members.into_iter().map(|member| record.readdress(member)).collect()
 }
@@ -131,7 +123,7 @@ fn readdress(facts: &RecoveryFacts, members: Vec<Member>) -> Vec<Member> {
 fn is_own(
     context: &Context<'_>,
     connect: &ConnectOptions,
-    facts: &RecoveryFacts,
+    facts: &HostFacts,
     member: &Member,
 ) -> bool {
     match &facts.member {
@@ -143,7 +135,7 @@ fn is_own(
 fn is_peer(
     context: &Context<'_>,
     connect: &ConnectOptions,
-    facts: &RecoveryFacts,
+    facts: &HostFacts,
     member: &Member,
 ) -> bool {
     // A rehearsal is a cluster of its own, and contacts no member of production.
@@ -164,7 +156,7 @@ fn is_clone_of_moved(peer: &Peer, record: &MoveRecord) -> bool {
 async fn query_own_member(
     request: &Request,
     connect: &ConnectOptions,
-    facts: &RecoveryFacts,
+    facts: &HostFacts,
 ) -> MemberState {
     if let Some(host) = &facts.member
         && identity::leads_elsewhere(host, &connect.endpoint)
@@ -205,7 +197,7 @@ fn is_on_this_host(host_name: &str, connect: &ConnectOptions, member: &Member) -
 
 /// Returns the peers, with a mark on those that have left the cluster. The member list of a serving
 /// cluster takes precedence over the `listed` members.
-pub(super) fn with_former_members(facts: &RecoveryFacts, listed: Vec<Member>) -> Vec<Peer> {
+pub(super) fn with_former_members(facts: &ClusterFacts, listed: Vec<Member>) -> Vec<Peer> {
     let current_members = if let Some((_, status)) = facts.serving_peer() {
         status.members.clone()
     } else if let Some(status) = facts.own_status_if_serving() {
@@ -232,7 +224,7 @@ fn has_host_of(listed: &[Member], member: &Member) -> bool {
 /// A clone that was restored at other addresses may save backups under the same cluster name. It
 /// does not replace this cluster, so a host that has its own data ignores the clone's members and
 /// revisions.
-pub(super) fn peers_apart_from_clone(facts: &RecoveryFacts) -> Option<Vec<Peer>> {
+pub(super) fn peers_apart_from_clone(facts: &ClusterFacts) -> Option<Vec<Peer>> {
     let snapshot = facts.backups.snapshot_manifest.as_ref()?;
     let data = facts.database.as_ref()?;
     if facts.moving().is_some() || !facts.has_uid_of_backups() {

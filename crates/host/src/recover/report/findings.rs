@@ -43,7 +43,7 @@ pub(crate) fn describe_facts(facts: &RecoveryFacts, is_detailed: bool) -> Vec<St
     if let Some(holder) = &facts.port_holder {
         findings.push(capitalize(&holder.summary));
     }
-    findings.extend(facts.api_server_problems.iter().cloned());
+    findings.extend(facts.api_server_problems.iter().flatten().cloned());
 
     let directory = facts.data_dir.display();
     findings.push(match &facts.database {
@@ -235,8 +235,8 @@ fn describe_host_problems(facts: &RecoveryFacts) -> Vec<String> {
     if let Some(address) = health.lost_address {
         findings.push(format!("etcd is configured to listen on {address}, which this host lacks"));
     }
-    let is_working = facts.own_member_state.status_if_serving().is_some()
-        && facts.api_server_problems.is_empty();
+    let is_working =
+        facts.own_member_state.status_if_serving().is_some() && !facts.has_api_server_problem();
     if !is_working && let Some(manager) = &health.stopped_manager {
         findings.push(capitalize(&manager.summary));
     }
@@ -302,7 +302,7 @@ pub(crate) fn describe_local_databases(facts: &RecoveryFacts) -> Vec<String> {
     if let Some(own) = &facts.database {
         descriptions.push(describe_database(facts, own));
     }
-    if let Some(former) = &facts.former_database
+    if let Some(former) = facts.former_database()
         && !facts.database_copies.iter().any(|copy| copy.path == former.path)
     {
         descriptions.push(describe_database(facts, former));

@@ -144,7 +144,7 @@ fn describe_newest_data(facts: &RecoveryFacts) -> String {
         let others = if has_silent_peers { " Other hosts may have more." } else { "" };
         return format!("No data is known to be lost: this host has revision {revision}.{others}");
     }
-    if facts.former_database.is_some() || facts.host_health.unmounted_disk.is_some() {
+    if facts.former_database().is_some() || facts.host_health.unmounted_disk.is_some() {
         return "The data may be intact, but not where etcd looks.".to_owned();
     }
 

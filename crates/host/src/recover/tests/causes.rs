@@ -54,7 +54,7 @@ impl Platform {
 const PLATFORMS: [Platform; 2] = [Platform::Kubeadm, Platform::Systemd];
 
 pub(super) fn set_process(facts: &mut RecoveryFacts, process: ProcessState) {
-    facts.service = Some(ServiceStatus { process, ..facts.service.take().unwrap_or_default() });
+    outage_of(facts).service.process = process;
 }
 
 fn fail_with(facts: &mut RecoveryFacts, error: &str) {
@@ -62,7 +62,7 @@ fn fail_with(facts: &mut RecoveryFacts, error: &str) {
 }
 
 pub(super) fn add_obstacle(facts: &mut RecoveryFacts, obstacle: StartObstacle) {
-    facts.service.as_mut().unwrap().obstacles.push(obstacle);
+    facts.outage.as_mut().unwrap().service.obstacles.push(obstacle);
 }
 
 pub(super) fn set_expired(facts: &mut RecoveryFacts, flag: &'static str) {
@@ -79,7 +79,7 @@ const PEERS_SERVE: FactsChange =
     |f| f.peers.iter_mut().for_each(|peer| peer.state = Serving(status(200)));
 const BLOCKED: FactsChange = |f| {
     let peers = f.peers.iter().map(|it| (it.member.name.clone(), it.member.peer_urls.concat()));
-    f.blocked_peer_urls = peers.collect();
+    outage_of(f).blocked_peer_urls = peers.collect();
 };
 pub(super) const NO_RUNTIME: FactsChange = |f| add_obstacle(f, stopped_runtime("crio", false));
 pub(super) const NO_IMAGE: FactsChange =
@@ -91,14 +91,15 @@ pub(super) const DUPLICATE: FactsChange = |f| {
     f.host_health.rival_definition = Some(duplicate_manifest("/b".as_ref(), MANIFESTS.as_ref()));
 };
 pub(super) const READ_ONLY: FactsChange = |f| f.host_health.read_only_directory = Some("/d".into());
-const MOVED: FactsChange = |f| f.former_database = Some(database("/old", 100));
+const MOVED: FactsChange = |f| outage_of(f).former_database = Some(database("/old", 100));
 pub(super) const HELD: FactsChange = |f| f.is_held = true;
 pub(super) const LOCKED: FactsChange =
-    |f| f.service.as_mut().unwrap().lock_holder = Some((7, "bbolt".into()));
+    |f| f.outage.as_mut().unwrap().service.lock_holder = Some((7, "bbolt".into()));
 const YOUNG: FactsChange =
-    |f| f.service.as_mut().unwrap().time_to_start = Some(std::time::Duration::from_secs(25));
-const WRONG_CERTIFICATE: FactsChange =
-    |f| f.service.as_mut().unwrap().rejected_certificate = Some(("/peer.crt".into(), "is wrong"));
+    |f| f.outage.as_mut().unwrap().service.time_to_start = Some(std::time::Duration::from_secs(25));
+const WRONG_CERTIFICATE: FactsChange = |f| {
+    f.outage.as_mut().unwrap().service.rejected_certificate = Some(("/peer.crt".into(), "is wrong"))
+};
 const BEHIND: FactsChange = |f| f.database = Some(database("/d", 80));
 const RESTORED_LATER: FactsChange =
     |f| f.backups.highest_revision = Some(Revision(RESTORED_REVISION));
@@ -182,7 +183,8 @@ fn member_is_held_down_before_its_directory_is_corrected() {
 fn member_is_not_pointed_back_at_data_that_it_has_left_behind() {
     fn set_positions(facts: &mut RecoveryFacts, term: u64, index: u64) {
         use etcdr_schemas::{RaftIndex, Term};
-        facts.former_database.as_mut().unwrap().raft_position = Some((Term(5), RaftIndex(120)));
+        outage_of(facts).former_database.as_mut().unwrap().raft_position =
+            Some((Term(5), RaftIndex(120)));
         let raft_position = Some((Term(term), RaftIndex(index)));
         facts.database = Some(LocalDatabase { raft_position, ..database("/d", 1) });
     }
@@ -221,7 +223,7 @@ fn cause_changes_neither_the_situation_nor_the_restore_commands() {
     let changes: [FactsChange; 3] =
         [|f| fail_with(f, "in use"), |f| set_expired(f, "trusted-ca-file"), MOVED];
     for platform in PLATFORMS {
-        let expected = printed(&platform.outage(&[|f| f.service = None]));
+        let expected = printed(&platform.outage(&[|f| f.outage = None]));
         assert_eq!(expected.0, Problem::QuorumLost);
         for change in changes {
             assert_eq!(printed(&platform.outage(&[change])), expected);
@@ -294,7 +296,7 @@ fn start_is_advised_only_for_a_current_member_without_a_sign_of_a_recovery() {
         (&[BEHIND], "behind"),
         (&[|f| fail_with(f, "panic: tocommit(9) is out of range [lastIndex(5)]")], "log_behind"),
         (&[BEHIND, |f| f.peers[0].state = NoQuorum(status(85))], "behind"),
-        (&[NO_DATA, |f| f.former_database = Some(database("/old", 80))], "behind"),
+        (&[NO_DATA, |f| outage_of(f).former_database = Some(database("/old", 80))], "behind"),
         (&[|f| split_from_backups(f, this_host(), [5, 15])], "behind"),
         (&[|f| f.is_held = true], "held"),
         (&[|f| f.members_declared_stopped = vec![MemberId(2)]], "held"),
@@ -423,7 +425,7 @@ fn restore_and_join_are_refused_only_on_proof() {
             [None; 2],
         ),
         (&[PEERS_SERVE, BLOCKED], [None, Some("peer_urls_blocked")]),
-        (&[PEERS_SERVE, BLOCKED, |f| f.blocked_peer_urls.truncate(1)], [None; 2]),
+        (&[PEERS_SERVE, BLOCKED, |f| outage_of(f).blocked_peer_urls.truncate(1)], [None; 2]),
     ];
     for platform in PLATFORMS {
         for (index, (changes, expected)) in cases.into_iter().enumerate() {

@@ -72,7 +72,7 @@ pub(super) fn cluster(mut seed: usize) -> RecoveryFacts {
 /// Completes the facts as the probe would. `unshared` is the number of changes that only this host
 /// has, if a break separates it from anything.
 pub(super) fn compare_data(facts: RecoveryFacts, unshared: u64) -> RecoveryFacts {
-    let mut facts = facts.without_foreign_backups();
+    let mut facts = without_foreign_backups(facts);
     let own_changes =
         if facts.own_state().is_some_and(|it| it.revision.0 > 1) { unshared } else { 0 };
     if facts.own_state().is_some() && facts.peers.last().is_some_and(|it| facts.is_rival(it)) {
@@ -127,7 +127,7 @@ const FAULTS: [(Option<Platform>, FactsChange); 19] = [
         f.host_health.expired_certificates = vec!["/a.crt".into()];
     }),
     (None, |f| f.host_health.unmounted_disk = f.database.is_none().then(|| "/d".into())),
-    (None, |f| f.former_database = f.database.is_none().then(|| database("/old", 100))),
+    (None, |f| outage_of(f).former_database = f.database.is_none().then(|| database("/old", 100))),
     (None, |f| stop_with(f, ProcessState::Failed(UNKNOWN_FLAG.into()))),
     (None, |f| stop_with(f, ProcessState::Failed("permission denied".into()))),
     (None, |f| stop_with(f, ProcessState::Failed(NEWER_DATA.into()))),

@@ -13,7 +13,8 @@ pub(super) fn members_at(hosts: &str, port: u16) -> Vec<Member> {
 pub(super) const PLAIN_ETCD: FactsChange = |f| {
     f.backups.cluster_uid = None;
     f.database.iter_mut().for_each(|data| data.cluster_uid = None);
-    for state in f.peers.iter_mut().map(|it| &mut it.state).chain([&mut f.own_member_state]) {
+    let ClusterFacts { peers, own_member_state, .. } = &mut f.cluster;
+    for state in peers.iter_mut().map(|it| &mut it.state).chain([own_member_state]) {
         if let Serving(status) | NoQuorum(status) = state {
             status.cluster_uid = None;
         }
@@ -41,7 +42,7 @@ fn backups_of_another_cluster_are_set_aside() {
         (&[DISTANT_BACKUPS, DISTANT_PEER, NO_DATA, PLAIN_ETCD], false),
     ];
     for (row, (changes, expected)) in (0..).zip(cases) {
-        let facts = facts_with(changes).without_foreign_backups();
+        let facts = without_foreign_backups(facts_with(changes));
         assert_eq!(facts.foreign_backups.is_some(), expected, "row {row}");
         assert_eq!(facts.backups.recovery_points.is_empty(), expected, "row {row}");
     }
@@ -49,7 +50,7 @@ fn backups_of_another_cluster_are_set_aside() {
 
 #[test]
 fn backup_of_another_cluster_is_restored_only_by_choice() {
-    let facts = facts_with(&[DOWN, PEERS_DOWN, NEIGHBORS_BACKUPS]).without_foreign_backups();
+    let facts = without_foreign_backups(facts_with(&[DOWN, PEERS_DOWN, NEIGHBORS_BACKUPS]));
     let findings = report::findings::describe_facts(&facts, true).concat();
     assert!(findings.contains("cp1:2382") && findings.contains("cp2:2380"), "{findings}");
 

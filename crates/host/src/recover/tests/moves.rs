@@ -33,7 +33,8 @@ fn only_a_member_that_runs_nowhere_is_taken_over() {
         ([serving(), NoQuorum(status(100))], "new", None),
     ];
     for (row, (states, host_name, expected)) in cases.into_iter().enumerate() {
-        let mut facts = RecoveryFacts { member: None, database: None, ..healthy_facts() };
+        let mut facts = healthy_facts();
+        (facts.member, facts.database) = (None, None);
         // cp9 has left the cluster.
         facts.backups.saved_hosts = [9, 3, 2].map(saved_host).into();
         [facts.peers[0].state, facts.peers[1].state] = states;
@@ -78,7 +79,8 @@ fn etcd_is_a_stranger_only_if_nothing_identifies_it() {
     for (row, (scheme, status, expected)) in cases.into_iter().enumerate() {
         let mut facts = healthy_facts();
         facts.peers[0].member.client_urls = vec![format!("{scheme}://cp2:2379")];
-        assert_eq!(is_stranger(&facts, &facts.peers[0], &status), expected, "row {row}");
+        let known_ids = [facts.backups.cluster_id, facts.own_cluster_id()];
+        assert_eq!(is_stranger(&known_ids, &facts.peers[0], &status), expected, "row {row}");
     }
 }
 
@@ -101,15 +103,16 @@ fn commands(request: &Request, facts: &RecoveryFacts) -> Vec<String> {
     instructions(request, facts).into_iter().flat_map(|step| step.commands).collect()
 }
 
-fn with_move(facts: RecoveryFacts, record: MoveRecord) -> RecoveryFacts {
+fn with_move(mut facts: RecoveryFacts, record: MoveRecord) -> RecoveryFacts {
     let relocation = Relocation { record, changes: Default::default(), is_renewal: false };
-    RecoveryFacts { relocation: Some(relocation), ..facts }
+    facts.relocation = Some(relocation);
+    facts
 }
 
 #[test]
 fn rehearsal_saves_and_announces_nothing() {
     use JournaledStage::{FinishRehearsal, Hold, ReplaceData, StartRestored};
-    let facts = RecoveryFacts { peers: Vec::new(), ..facts_with(&[NO_DATA]) };
+    let facts = facts_with(&[NO_DATA, |f| f.peers.clear()]);
     let facts = with_move(facts, move_record(true));
     let request = Request { rehearsal: true, ..request(Action::Recover) };
 
@@ -127,7 +130,8 @@ fn finished_rehearsal_can_only_be_removed() {
         Journal::for_data_dir("/d".as_ref(), None, origin, "t".into(), DateTime::UNIX_EPOCH);
     let journal =
         Journal { done: RecoveryPhase::Started, moved: Some(move_record(true)), ..journal };
-    let facts = RecoveryFacts { peers: Vec::new(), journal: Some(journal), ..healthy_facts() };
+    let mut facts = healthy_facts();
+    (facts.peers, facts.journal) = (Vec::new(), Some(journal));
     assert_eq!(diagnose(&facts), Problem::Rehearsal);
 
     let join = Action::Join("https://cp2:2379".into(), JoinOptions::default());
@@ -144,11 +148,13 @@ fn finished_rehearsal_can_only_be_removed() {
 #[test]
 fn rehearsal_is_refused_on_a_host_of_production() {
     let blank = || {
-        let mut facts = RecoveryFacts { member: None, database: None, ..healthy_facts() };
+        let mut facts = healthy_facts();
+        (facts.member, facts.database) = (None, None);
         facts.backups.saved_hosts = [3, 2].map(saved_host).into();
         facts
     };
-    let with_data = RecoveryFacts { database: Some(database("/d", 5)), ..blank() };
+    let mut with_data = blank();
+    with_data.database = Some(database("/d", 5));
     let cases = [
         (blank(), None, false, Ok("cp3")),
         (blank(), Some("cp2"), false, Ok("cp2")),

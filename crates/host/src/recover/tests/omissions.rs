@@ -25,7 +25,7 @@ const OUTAGE: FactsChange = |f| {
         .skipped
         .push(SkippedData::unreachable("bucket", &Error::Recovery(RecoveryError::NoCondition)))
 };
-const OWN_DIRECTORY: FactsChange = |f| f.requested_database.clone_from(&f.database);
+const OWN_DIRECTORY: FactsChange = |f| f.requested_database = f.database.clone();
 const AS_FILE: FactsChange = |f| f.is_file_requested = true;
 
 #[derive(Debug, PartialEq)]

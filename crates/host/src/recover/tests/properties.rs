@@ -281,7 +281,7 @@ const BLIND_SPOTS: [(&str, FactsChange); 6] = [
         });
     }),
     ("the process is not found", |f| {
-        f.service.iter_mut().for_each(|service| service.process = ProcessState::Unknown);
+        f.outage.iter_mut().for_each(|outage| outage.service.process = ProcessState::Unknown);
     }),
 ];
 
