@@ -13,11 +13,12 @@ use std::time::Duration;
 
 use chrono::{DateTime, SubsecRound as _, TimeDelta, Utc};
 use etcdr_backup::save::Gate;
+use etcdr_node::Status;
 use etcdr_repository::{Claim, Lineage, Repository, Slot, StoreFault};
 use etcdr_schemas::claim::{ClaimRecord, ClaimStage, Trigger};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{Behavior, MemberId, SnapshotId};
-use etcdr_upkeep::maintenance::{MemberState, ObservedMember};
+use etcdr_upkeep::maintenance::ObservedMember;
 use futures_util::future::BoxFuture;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -462,7 +463,7 @@ pub(crate) fn rank_snapshot_sources(members: &[ObservedMember], max_lag: u64) ->
         .filter_map(|member| Some(member.state.as_ref().ok()?.revision.0))
         .max()
         .unwrap_or(0);
-    let is_lagging = |state: &MemberState| {
+    let is_lagging = |state: &Status| {
         u64::try_from(newest_revision.saturating_sub(state.revision.0)).unwrap_or(0) > max_lag
     };
 
@@ -472,8 +473,8 @@ pub(crate) fn rank_snapshot_sources(members: &[ObservedMember], max_lag: u64) ->
             let state = member.state.as_ref().ok()?;
             let is_unusable =
                 state.learner && !Behavior::LearnerServesSnapshots.is_in(&state.version);
-            let is_stale = !state.knows_leader || is_lagging(state);
-            let sort_key = (is_stale, !state.errors.is_empty(), state.leader, member.id);
+            let is_stale = state.leader.is_none() || is_lagging(state);
+            let sort_key = (is_stale, !state.errors.is_empty(), state.is_leader(), member.id);
             (!is_unusable).then_some(sort_key)
         })
         .collect();
@@ -499,7 +500,7 @@ pub(crate) fn agent_rank(
 
     let local = members.iter().find(|member| Some(member.id) == local_member);
     let local_state = local.and_then(|member| member.state.as_ref().ok());
-    if local_state.is_none_or(|state| state.knows_leader) {
+    if local_state.is_none_or(|state| state.leader.is_some()) {
         return rank;
     }
     let silent = members.iter().filter(|member| member.voter && member.state.is_err()).count();
@@ -513,11 +514,11 @@ mod order_tests {
 
     use super::*;
 
-    fn member(id: u64, change: impl FnOnce(&mut MemberState)) -> ObservedMember {
-        let mut state = MemberState {
+    fn member(id: u64, change: impl FnOnce(&mut Status)) -> ObservedMember {
+        let mut state = Status {
             version: "3.5.30".to_owned(),
-            leader: false,
-            knows_leader: true,
+            member_id: MemberId(id),
+            leader: Some(MemberId(99)),
             learner: false,
             db_size: 0,
             db_size_in_use: 0,
@@ -525,6 +526,7 @@ mod order_tests {
             revision: Revision(5_000),
             errors: Vec::new(),
             cluster_id: etcdr_schemas::ClusterId(7),
+            ..Status::default()
         };
         change(&mut state);
         ObservedMember {
@@ -545,7 +547,7 @@ mod order_tests {
         };
         let members = [
             down,
-            member(2, |state| state.leader = true),
+            member(2, |state| state.leader = Some(state.member_id)),
             member(3, |state| state.errors.push("alarm".to_owned())),
             member(4, |state| state.revision = Revision(10)),
             member(6, |_| {}),
@@ -566,10 +568,14 @@ mod order_tests {
             state: Err(ProbeError::Unreachable("gone".to_owned())),
             ..member(id, |_| {})
         };
-        let cut_off = |id| member(id, |state| state.knows_leader = false);
+        let cut_off = |id| member(id, |state| state.leader = None);
         let cases = [
             ("sees nobody", [cut_off(1), silent(2), silent(3)], 2),
-            ("sees the leader", [cut_off(1), member(2, |own| own.leader = true), silent(3)], 2),
+            (
+                "sees the leader",
+                [cut_off(1), member(2, |own| own.leader = Some(own.member_id)), silent(3)],
+                2,
+            ),
             ("nobody has a leader", [cut_off(1), cut_off(2), cut_off(3)], 0),
             ("has a leader", [member(1, |_| {}), silent(2), silent(3)], 0),
         ];

@@ -321,11 +321,11 @@ fn log_snapshot(saved: &SavedSnapshot) {
         "snapshot saved"
     );
 
-    let mut warnings: Vec<_> = saved.notices.iter().map(|notice| &notice.text).collect();
+    let mut warnings: Vec<_> = saved.notices.iter().map(|notice| notice.text.to_string()).collect();
     match &saved.lineage {
-        Some(notice) if notice.is_warning() => warnings.push(&notice.text),
+        Some(notice) if notice.is_warning() => warnings.push(notice.text.to_string()),
         Some(Notice { text: note, .. }) => {
-            info!(id = %manifest.id, note, "note on the etcd cluster");
+            info!(id = %manifest.id, note = note.to_string(), "note on the etcd cluster");
         }
         None => {}
     }

@@ -156,7 +156,7 @@ impl AgentStatus {
     pub(crate) fn is_local_member_serving(&self) -> bool {
         let state = self.state();
         let local = state.members.iter().find(|member| member.own);
-        local.is_some_and(|member| member.state.as_ref().is_ok_and(|state| state.knows_leader))
+        local.is_some_and(|member| member.state.as_ref().is_ok_and(|state| state.leader.is_some()))
     }
 
     /// Returns the reason why the agent must be restarted, or `None` if it is alive.
@@ -314,7 +314,7 @@ mod tests {
         assert_eq!(codes(), ["files.incomplete"]);
 
         let kind = &conditions::SNAPSHOT_WARNING;
-        status.state().active_warnings.raise(kind, "", problem.message(), now);
+        status.state().active_warnings.raise(kind, "", problem.text, now);
         assert_eq!(codes(), ["capture.warning", "files.incomplete"]);
     }
 

@@ -506,7 +506,7 @@ impl SupervisorLoop {
                 if let Some(Finding { message, advice, .. }) = &self.data_check_warning {
                     tracing::warn!(
                         found = message,
-                        next = advice,
+                        next = advice.to_string(),
                         "data directory check found a problem; starting etcd anyway"
                     );
                 }

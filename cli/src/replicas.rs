@@ -43,7 +43,7 @@ pub(crate) async fn with_replica_hint(
         let time = oldest.time().format("%Y-%m-%d %H:%M:%S UTC");
         let next =
             format!("The backups start at {time}. For the oldest recovery point, pass {oldest}.");
-        let (safe, code) = (report.safe.into(), ExitCode::NotCovered);
+        let (safe, code) = (report.safe, ExitCode::NotCovered);
         return CliError { what: report.error, diagnosis: Diagnosis::permanent(code, safe, next) }
             .into();
     }

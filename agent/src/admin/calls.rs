@@ -196,7 +196,7 @@ fn build_save_response(
     });
     let snapshots = snapshots.collect::<RpcResult<_>>()?;
 
-    let warnings = notices.iter().map(|notice| notice.text.clone()).collect();
+    let warnings = notices.iter().map(|notice| notice.text.to_string()).collect();
     let result = pb::SaveResult { snapshots, warnings, notices_json: to_json(&notices)? };
     Ok(pb::SaveSnapshotResponse { step: Some(pb::save_snapshot_response::Step::Result(result)) })
 }

@@ -1,7 +1,7 @@
 //! Renders the status page. The most important information comes first, and no state is conveyed by
 //! color alone.
 
-use etcdr_backup::save::parse_alarm;
+use etcdr_node::survey::parse_alarm;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
     BreakReport, CopyStatus, MemberStatus, ScheduleStatus, StatusReport, UpkeepTask,

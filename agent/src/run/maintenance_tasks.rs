@@ -259,7 +259,10 @@ async fn prune_primary_repository(shared: &SharedState) {
                 tracing::warn!(warning, "pruning finished with a warning");
             }
             for note in report.notices.iter().filter(|it| it.is(NoticeKind::PruneGracePeriod)) {
-                tracing::info!(note = note.text, "pruning left data within its grace period");
+                tracing::info!(
+                    note = note.text.to_string(),
+                    "pruning left data within its grace period"
+                );
             }
             shared.emit_event(&Event::Pruned(PruneSummary::from(&report)));
             shared.repository_changed.notify_one();

@@ -451,7 +451,7 @@ mod tests {
 
     fn member(id: u64, is_reachable: bool) -> ObservedMember {
         let state = if is_reachable {
-            Ok(etcdr_upkeep::maintenance::MemberState::default())
+            Ok(etcdr_node::Status::default())
         } else {
             Err(ProbeError::Unreachable("refused".to_owned()))
         };

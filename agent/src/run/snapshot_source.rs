@@ -38,7 +38,7 @@ impl OutvotedMembers {
     /// Returns `true` if `member` must not be the source of a snapshot. Without a leader, it may
     /// have the last copy of the data, and its snapshot is marked as suspect anyway.
     fn excludes(&self, member: &ObservedMember) -> bool {
-        let has_no_leader = member.state.as_ref().is_ok_and(|state| !state.knows_leader);
+        let has_no_leader = member.state.as_ref().is_ok_and(|state| state.leader.is_none());
         self.0.contains_key(&member.id) && !has_no_leader
     }
 }
@@ -90,7 +90,7 @@ fn select_endpoints(
 
 #[cfg(test)]
 mod tests {
-    use etcdr_upkeep::maintenance::MemberState;
+    use etcdr_node::Status;
 
     use super::*;
 
@@ -150,7 +150,10 @@ mod tests {
                 voter: true,
                 client_urls: vec![format!("m{id}")],
                 state: knows_leader
-                    .map(|knows_leader| MemberState { knows_leader, ..MemberState::default() })
+                    .map(|knows_leader| Status {
+                        leader: knows_leader.then_some(MemberId(99)),
+                        ..Status::default()
+                    })
                     .ok_or(etcdr_upkeep::maintenance::ProbeError::Unreachable(String::new())),
             };
             let members: Vec<_> = (1..).zip(states).map(observe).collect();

@@ -84,7 +84,7 @@ pub(super) async fn compare_with_local_state(
                 ))
             });
             let notices: Vec<_> = missing.map(Missing::notice).chain(missing_data).collect();
-            let texts = notices.iter().map(|notice| notice.text.clone()).collect();
+            let texts = notices.iter().map(|notice| notice.text.to_string()).collect();
             shared.emit_event(&Event::SnapshotsMissing(texts));
             shared.emit_event(&Event::MissingSnapshotNotices(notices));
         }
@@ -202,8 +202,8 @@ fn report_recipients(shared: &SharedState, chosen: &Result<RecipientChoice, Setu
                 .as_ref()
                 .map(|recipients| recipients.texts().to_vec())
                 .unwrap_or_default();
-            let note = chosen.note().map(|note| note.text.clone());
-            (Some(used), chosen.warning().map(Notice::message), note)
+            let note = chosen.note().map(|note| note.text.to_string());
+            (Some(used), chosen.warning().map(|warning| warning.text.clone()), note)
         }
         Err(SetupError::Repository(error @ RepositoryError::UntrustedRecipients { .. })) => {
             (None, Some(error.to_string().into()), None)

@@ -128,7 +128,7 @@ fn explain_wait(warnings: &mut Vec<StatusWarning>, upkeep: &KnownUpkeep, now: Da
 
 fn host_file_warnings(upkeep: &KnownUpkeep, now: DateTime<Utc>) -> Vec<StatusWarning> {
     let (problems, since) = &*upkeep.host_file_problems.borrow();
-    let texts = problems.iter().map(|it| message!["The backups are incomplete: ", it.message()]);
+    let texts = problems.iter().map(|it| message!["The backups are incomplete: ", it.text.clone()]);
     texts.take(3).map(|text| FILES_INCOMPLETE.build_warning(*since, now, text)).collect()
 }
 
@@ -198,7 +198,8 @@ fn split_brain_warning(
 ) -> Option<StatusWarning> {
     let is_empty =
         state.confirmed_rollback.is_some_and(|(it, _)| it.origin.kind == BreakKind::Reset);
-    let has_leader = state.members.iter().any(|it| it.state.as_ref().is_ok_and(|it| it.leader));
+    let has_leader =
+        state.members.iter().any(|it| it.state.as_ref().is_ok_and(etcdr_node::Status::is_leader));
     let serving = state.local_cluster_id.filter(|_| has_leader && !is_empty);
     let split = lineages.split_brain(serving, now)?;
 
@@ -626,7 +627,7 @@ fn member_status(state: &ObservedState, member: &ObservedMember) -> MemberStatus
         own: member.own,
         answered: response.is_some(),
         version: response.map(|response| response.version.clone()),
-        leader: response.is_some_and(|response| response.leader),
+        leader: response.is_some_and(etcdr_node::Status::is_leader),
         learner: response.is_some_and(|response| response.learner),
         db_size: response.map(|response| response.db_size),
         db_size_in_use: response.map(|response| response.db_size_in_use),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use chrono::TimeDelta;
 use etcdr_agent::event::{ArchiveUpdate, Event, FailureCause};
 use etcdr_agent::pages;
-use etcdr_agent::status::{AgentStatus, health};
+use etcdr_agent::status::AgentStatus;
 use etcdr_backup::archive::ArchiveProgress;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{
@@ -344,7 +344,7 @@ fn the_warning_about_a_missing_snapshot_keeps_its_typed_command() {
     let status = healthy_agent();
     let notice = NoticeKind::SnapshotsMissing.with(message!["Run ", Subcommand::RepositoryAccept]);
 
-    status.apply(&Event::SnapshotsMissing(vec![notice.text.clone()]), noon());
+    status.apply(&Event::SnapshotsMissing(vec![notice.text.to_string()]), noon());
     status.apply(&Event::MissingSnapshotNotices(vec![notice.clone()]), noon());
 
     let warning = &status.report(noon()).warnings[0];

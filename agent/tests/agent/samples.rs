@@ -9,12 +9,13 @@ use etcdr_agent::event::{
 };
 use etcdr_agent::status::{AgentInfo, AgentStatus, Limits};
 use etcdr_backup::save::Stages;
+use etcdr_node::Status;
 use etcdr_repository::{Candidate, Clusters, ImageBytes, SnapshotTime, VerificationStatus};
 use etcdr_schemas::config::Problem;
 use etcdr_schemas::manifest::{Alarm, Manifest};
 use etcdr_schemas::report::{Level, VerifyVerdict};
 use etcdr_schemas::{ClusterId, MemberId, NoticeKind, Quorum, Revision, SnapshotId};
-use etcdr_upkeep::maintenance::{MemberState, ObservedMember, ProbeError};
+use etcdr_upkeep::maintenance::{ObservedMember, ProbeError};
 use serde_json::json;
 
 /// Returns the fixed time that the tests treat as "now".
@@ -154,10 +155,10 @@ pub fn replica_progress(
 }
 
 pub fn member(id: u64, name: &str, leader: bool, own: bool) -> ObservedMember {
-    let state = MemberState {
+    let state = Status {
         version: "3.5.16".into(),
-        leader,
-        knows_leader: true,
+        member_id: MemberId(id),
+        leader: Some(MemberId(if leader { id } else { 99 })),
         learner: false,
         db_size: 512 << 20,
         db_size_in_use: 402 << 20,
@@ -165,6 +166,7 @@ pub fn member(id: u64, name: &str, leader: bool, own: bool) -> ObservedMember {
         revision: Revision(8_412_377),
         errors: Vec::new(),
         cluster_id: ClusterId(7),
+        ..Status::default()
     };
     ObservedMember {
         id: MemberId(id),

@@ -217,7 +217,7 @@ fn recent_snapshot_with_a_lower_revision_is_reported_as_a_rollback() {
     assert!(!report.newest.on_target);
     let rollback =
         report.warnings.iter().find(|warning| warning.code == "revision.went_back").unwrap();
-    assert!(rollback.urgent && rollback.text.contains("revision 90"), "{rollback:?}");
+    assert!(rollback.urgent && rollback.text.to_string().contains("revision 90"), "{rollback:?}");
     assert!(!warning_codes(&report).contains(&"age.over_target"), "one cause is one item");
 
     let page = etcdr_agent::pages::render(&report, &[]);
@@ -319,7 +319,9 @@ fn interleaved_clusters_raise_an_urgent_warning_until_one_remains() {
     );
     let report = status.report(noon());
     assert_eq!(warning_codes(&report), ["cluster.interleaved"]);
-    assert!(report.warnings[0].urgent && report.warnings[0].text.contains("7 (this one), "));
+    assert!(
+        report.warnings[0].urgent && report.warnings[0].text.to_string().contains("7 (this one), ")
+    );
     assert_eq!(report.live_clusters, [ClusterId(7), ClusterId(8)]);
     assert_eq!(report.cluster_id, Some(ClusterId(7)));
 
@@ -436,7 +438,10 @@ fn shared_pause_reports_its_origin_and_does_not_hide_the_overdue_warning() {
     let report = status.report(noon());
     assert_eq!(warning_codes(&report), ["schedule.paused_for_all"]);
     let text = &report.warnings[0].text;
-    assert!(text.contains("etcd-2") && text.contains("2026-11-24 10:30:00 UTC"), "{text}");
+    assert!(
+        text.to_string().contains("etcd-2") && text.to_string().contains("2026-11-24 10:30:00 UTC"),
+        "{text}"
+    );
     assert_eq!(report.schedules[0].paused_for_all.as_ref().unwrap().by, "etcd-2");
     assert!(report.paused && report.schedules[0].paused);
 
@@ -464,7 +469,7 @@ fn pausing_every_schedule_raises_one_warning() {
         status.apply(&pause_both(on_all_agents), noon());
         let report = status.report(noon());
         assert_eq!(warning_codes(&report), [code]);
-        assert!(report.warnings[0].text.starts_with("Every schedule "), "{report:?}");
+        assert!(report.warnings[0].text.to_string().starts_with("Every schedule "), "{report:?}");
     }
 
     let one_paused =
@@ -472,7 +477,7 @@ fn pausing_every_schedule_raises_one_warning() {
     status.apply(&Event::Schedules(one_paused), noon());
     let report = status.report(noon());
     assert_eq!(warning_codes(&report), ["schedule.paused"]);
-    assert!(report.warnings[0].text.starts_with("Schedule hourly"), "{report:?}");
+    assert!(report.warnings[0].text.to_string().starts_with("Schedule hourly"), "{report:?}");
 }
 
 #[test]
@@ -743,8 +748,11 @@ fn replication_is_late_when_a_snapshot_waits_longer_than_the_target() {
     let (lag, warning) = lag_and_warning();
     let warning = warning.expect("it is late");
     assert_eq!((lag, warning.urgent, warning.since), (960, false, minutes_ago(1)));
-    assert!(warning.text.contains("second is behind") && warning.text.ends_with("403."));
-    assert!(warning.next.starts_with("Look at that store."), "{}", warning.next);
+    assert!(
+        warning.text.to_string().contains("second is behind")
+            && warning.text.to_string().ends_with("403.")
+    );
+    assert!(warning.next.to_string().starts_with("Look at that store."), "{}", warning.next);
     assert!(status.report(noon()).ready, "snapshots are saved all the same");
 
     status.apply(&Event::CopiesForgotten { repository: "second".to_owned() }, noon());

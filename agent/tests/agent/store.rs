@@ -65,7 +65,7 @@ fn storage_failure_raises_one_warning_with_its_own_advice() {
 
     let report = status.report(noon());
     assert_eq!(urgent_codes(&report), ["store.failed"]);
-    assert_eq!(report.warnings[0].next, "Check what the credentials may do.");
+    assert_eq!(report.warnings[0].next.to_string(), "Check what the credentials may do.");
 }
 
 #[test]
@@ -96,7 +96,11 @@ fn only_lost_conditional_writes_raise_a_non_urgent_warning() {
         status.apply(&Event::WriteCondition { kept: false, expected: true }, noon());
         let report = status.report(noon());
         assert_eq!(report.warnings[0].code, "store.unconditional");
-        assert!(report.warnings[0].text.contains("no longer"), "{}", report.warnings[0].text);
+        assert!(
+            report.warnings[0].text.to_string().contains("no longer"),
+            "{}",
+            report.warnings[0].text
+        );
         assert!(report.ready && urgent_codes(&report).is_empty());
 
         status.apply(&Event::WriteCondition { kept, expected }, noon());

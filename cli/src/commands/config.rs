@@ -206,8 +206,8 @@ fn render_text(report: &ConfigCheckReport) -> String {
     );
 
     for check in &report.checks {
-        if let Some(advice) = &check.next {
-            let line = format!("{}: {advice}", check.name);
+        if !check.next.is_empty() {
+            let line = format!("{}: {}", check.name, check.next);
             text = format!("{text}\n{}", text_wrap::wrap_indented_for_stdout(&line, 2));
         }
     }

@@ -402,7 +402,7 @@ fn undelete_rejected_error(
     kubectl: &str,
 ) -> CliError {
     let (from, pinned) = (&source.objects.from, source.repeatable_command.as_ref());
-    let safe = "Nothing was changed.".into();
+    let safe = "Nothing was changed.";
     match rejection {
         Rejection::UnrelatedCluster(target) => {
             let what = format!(

@@ -34,7 +34,7 @@ use etcdr_setup::support::schedule::in_window;
 use futures_util::future::BoxFuture;
 pub use hash_requests::hash_at;
 use health::ClusterHealth;
-pub use health::{ReachError, connect_to_member, parse_alarm, reported_alarms};
+pub use health::connect_to_member;
 use ingest::{SnapshotUploadTarget, UploadedSnapshot};
 pub use pace::Pace;
 pub use policy::AgreementPolicy;
@@ -61,7 +61,6 @@ pub(crate) mod member_records;
 mod pace;
 pub(crate) mod policy;
 pub mod query;
-pub mod quorum;
 pub mod source;
 pub(crate) mod timeline_answers;
 mod timelines;
@@ -601,7 +600,8 @@ fn save_warnings(
 
 /// Returns the text of the warnings, limited in number and length to fit in a manifest.
 fn truncate_warnings(warnings: &[Notice]) -> Vec<String> {
-    let truncate = |warning: &Notice| warning.text.chars().take(MAX_WARNING_CHARS).collect();
+    let truncate =
+        |warning: &Notice| warning.text.to_string().chars().take(MAX_WARNING_CHARS).collect();
     warnings.iter().take(MAX_MANIFEST_WARNINGS).map(truncate).collect()
 }
 

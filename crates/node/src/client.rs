@@ -338,7 +338,7 @@ impl Client {
 // Typed versions of etcd's responses.
 
 /// The status that an etcd member reports about itself.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Status {
     /// The ID of the member's cluster.
     pub cluster_id: ClusterId,

@@ -62,6 +62,7 @@ mod client;
 mod connection;
 mod http;
 mod metrics;
+mod response_timeout;
 mod snapshot;
 mod watch;
 mod writer;
@@ -75,6 +76,8 @@ mod process;
 mod procfs;
 
 pub mod error;
+pub mod quorum;
+pub mod survey;
 
 pub use certificate::{CertificateScope, certificate_expires};
 pub use client::{Client, HashKvReply, Status};
@@ -97,6 +100,7 @@ pub use process::{
     ChildStarter, HelperProcess, ShellOutput, SpawnOptions, ToolOutput, become_child, shell,
 };
 pub use procfs::{databases_in_use, end_processes_in};
+pub use response_timeout::response_timeout;
 pub use snapshot::SnapshotStream;
 pub use tls::{
     client_config, find_certificate_problem, private_key, skip_etcd_certificate_verification,

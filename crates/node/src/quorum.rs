@@ -1,6 +1,9 @@
 //! Determines whether a cluster has quorum from its members' responses, without I/O.
 
 use etcdr_schemas::Quorum;
+use etcdr_schemas::manifest::Member;
+
+use crate::client::Status;
 
 /// The outcome of a linearizable read, which succeeds only with quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +25,19 @@ pub struct VoterResponses {
     pub answering: usize,
     /// Whether any responding member reports a leader, or `None` if no member reported its status.
     pub leader: Option<bool>,
+}
+
+impl VoterResponses {
+    /// Counts the voters among `members`, and those of them that have reported one of `statuses`.
+    pub fn count<'a>(members: &[Member], statuses: impl IntoIterator<Item = &'a Status>) -> Self {
+        let voters = || members.iter().filter(|member| !member.learner);
+        let mut responses = Self { voters: voters().count(), answering: 0, leader: None };
+        for status in statuses {
+            responses.answering += usize::from(voters().any(|voter| voter.id == status.member_id));
+            responses.leader = responses.leader.max(Some(status.leader.is_some()));
+        }
+        responses
+    }
 }
 
 /// Returns the cluster's quorum status, or `None` if there is no evidence either way.

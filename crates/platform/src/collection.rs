@@ -362,7 +362,7 @@ mod tests {
 
             let collected = collect(&[bad, good.clone()]);
             assert!(
-                collected.warnings.iter().any(|warning| warning.text.contains(reason)),
+                collected.warnings.iter().any(|warning| warning.text.to_string().contains(reason)),
                 "{reason}"
             );
             assert_eq!(collected.files.into_keys().collect::<Vec<_>>(), [good]);
@@ -376,7 +376,7 @@ mod tests {
             .map(|name| dir.path().join(name));
         let absent = collect(&paths);
         assert_eq!(absent.warnings.len(), 1);
-        assert!(absent.warnings[0].text.contains("/admin.conf"));
+        assert!(absent.warnings[0].text.to_string().contains("/admin.conf"));
 
         paths.iter().for_each(|path| fs::write(path, "x").unwrap());
         assert_eq!(collect(&paths).files.len(), 3);
@@ -395,7 +395,7 @@ mod tests {
 
             let collected = collect(std::slice::from_ref(&manifest));
             let [warning] = &collected.warnings[..] else { panic!("{:?}", collected.warnings) };
-            assert!(warning.text.contains("/lost"), "{warning:?}");
+            assert!(warning.text.to_string().contains("/lost"), "{warning:?}");
             assert_eq!(collected.files.into_keys().collect::<Vec<_>>(), [config, manifest, nested]);
         }
     }

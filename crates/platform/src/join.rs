@@ -11,10 +11,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics};
+use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics, response_timeout};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId};
-use etcdr_setup::support::response_timeout::response_timeout;
 use futures_util::future::join_all;
 
 /// The maximum time to wait for a response from one member.

@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use etcdr_node::ProcessStatus;
+use etcdr_node::{ProcessStatus, response_timeout};
 use etcdr_schemas::message::quote;
-use etcdr_setup::support::response_timeout::response_timeout;
 
 use crate::instructions::quote_paths;
 use crate::program::run_program;

@@ -20,6 +20,7 @@ use etcdr_backup::archive::writing::accounts::stale_accounts_warning;
 use etcdr_backup::archive::{Finder, FoundPoint, LastChange, WrittenPoint};
 use etcdr_backup::lookup::StoredSnapshot;
 use etcdr_backup::save::v2_store::v2_keys_warning;
+use etcdr_node::response_timeout;
 use etcdr_repository::catalog::HighestRevision;
 use etcdr_repository::{Error as RepositoryError, Identities, Repository, SnapshotName, unpack};
 use etcdr_restore_engine::durable::Disk;
@@ -39,7 +40,6 @@ use etcdr_schemas::{ClusterName, Notice, NoticeKind, Progress, Revision, Snapsho
 use etcdr_setup::Clock;
 use etcdr_setup::support::download_cache::with_short_cache;
 use etcdr_setup::support::file_stamp::FileStamp;
-use etcdr_setup::support::response_timeout::response_timeout;
 use etcdr_setup::support::stop::{StopFlag, StoppableProgress};
 use etcdr_setup::trust::memory::Memory;
 pub use export::export_with_bumped_revision;

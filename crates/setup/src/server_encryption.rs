@@ -64,7 +64,11 @@ mod tests {
             variables.extend(mode.map(|mode| (MODE_VARIABLE.to_owned(), mode.to_owned())));
             let notices = ignored_variables(&variables, "s3://b");
             assert_eq!(notices.len(), usize::from(is_noted), "{name} {mode:?}");
-            assert!(notices.iter().all(|it| !it.is_warning() && !it.text.contains("hunter2")));
+            assert!(
+                notices
+                    .iter()
+                    .all(|it| !it.is_warning() && !it.text.to_string().contains("hunter2"))
+            );
         }
     }
 }

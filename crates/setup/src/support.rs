@@ -9,7 +9,6 @@ pub mod go_yaml;
 pub mod key_prefix;
 pub mod memory;
 pub mod peer_addresses;
-pub mod response_timeout;
 pub mod schedule;
 pub mod skipped;
 pub mod stop;

@@ -154,13 +154,18 @@ impl ConfigChecker<'_> {
             self.record_result(
                 "files",
                 Checked::Failed,
-                host_files::unencrypted_warning().text,
+                host_files::unencrypted_warning().text.to_string(),
                 Some(advice.into()),
             );
         } else if let Some(warning) = collected.warnings.first() {
             let advice =
                 "Give etcdr read access to the path. In a container, mount the path as a volume.";
-            self.record_result("files", Checked::Warning, &warning.text, Some(advice.into()));
+            self.record_result(
+                "files",
+                Checked::Warning,
+                warning.text.to_string(),
+                Some(advice.into()),
+            );
         } else {
             self.record_passed(
                 "files",
@@ -208,7 +213,7 @@ impl ConfigChecker<'_> {
                 Subcommand::RepositoryShow,
                 " to compare the repository's recipients with those recorded on this host."
             ];
-            return self.record_result(NAME, Checked::Warning, warning.clone(), Some(advice));
+            return self.record_result(NAME, Checked::Warning, warning.to_string(), Some(advice));
         }
         let Some(recipients) = &chosen.recipients else {
             let advice = "Create an encrypted repository with --recipient. Anyone with read access \

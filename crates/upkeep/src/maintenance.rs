@@ -10,16 +10,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use etcdr_backup::save::quorum::{ReadOutcome, VoterResponses, evaluate_quorum};
-use etcdr_backup::save::{self, ETCD_QUERY_TIMEOUT, ReachError};
-use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics, Status};
+use etcdr_backup::save::{self, ETCD_QUERY_TIMEOUT};
+use etcdr_node::quorum::{ReadOutcome, VoterResponses, evaluate_quorum};
+use etcdr_node::survey::{MAX_QUERIED_MEMBERS, ReachError, Survey};
+use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics, Status, response_timeout};
 use etcdr_schemas::config::{CompactConfig, DefragmentConfig};
 use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::{ClusterId, MemberId, Quorum, Revision};
+use etcdr_schemas::{MemberId, Quorum, Revision};
 use etcdr_setup::Error as SetupError;
-use etcdr_setup::support::response_timeout::response_timeout;
-use futures_util::future::join_all;
 use tokio::time::Instant;
 
 pub mod plan;
@@ -254,9 +253,6 @@ pub async fn compact(
 
 // Querying and connecting to the members of a cluster.
 
-/// The maximum number of members to query. etcd recommends at most seven members.
-const MAX_QUERIED_MEMBERS: usize = 32;
-
 /// A cluster member and the result of querying its status.
 #[derive(Debug, Clone)]
 pub struct ObservedMember {
@@ -271,7 +267,7 @@ pub struct ObservedMember {
     /// The URLs at which the member serves clients.
     pub client_urls: Vec<String>,
     /// The state that the member reported, or the error from querying it.
-    pub state: Result<MemberState, ProbeError>,
+    pub state: Result<Status, ProbeError>,
 }
 
 /// The reason why a member's state is unknown.
@@ -323,31 +319,6 @@ impl ObservedMember {
     }
 }
 
-/// The state that a member reports in its status response.
-#[derive(Debug, Clone, Default)]
-pub struct MemberState {
-    /// The etcd server version.
-    pub version: String,
-    /// Whether the member is the leader.
-    pub leader: bool,
-    /// Whether the member reports a leader, which may be the member itself.
-    pub knows_leader: bool,
-    /// Whether the member is a learner, which does not vote.
-    pub learner: bool,
-    /// The size of the database file, in bytes.
-    pub db_size: u64,
-    /// The number of bytes of the database file that are in use.
-    pub db_size_in_use: u64,
-    /// The quota that the member reports in its status, in bytes.
-    pub quota: Option<u64>,
-    /// The member's current revision.
-    pub revision: Revision,
-    /// The errors that the member reports.
-    pub errors: Vec<String>,
-    /// The ID of the etcd cluster that the member belongs to.
-    pub cluster_id: ClusterId,
-}
-
 /// The status of all members of a cluster, and the active alarms.
 #[derive(Debug, Clone, Default)]
 pub struct Probe {
@@ -361,16 +332,9 @@ pub struct Probe {
 /// member responded.
 #[must_use]
 pub fn quorum_of(members: &[ObservedMember]) -> Option<Quorum> {
-    let has_responded = |member: &&ObservedMember| member.state.is_ok();
-    let states = members.iter().filter_map(|member| member.state.as_ref().ok());
-    let reports_leader: Vec<bool> = states.map(|state| state.knows_leader).collect();
-
-    let voices = VoterResponses {
-        voters: members.iter().filter(|member| member.voter).count(),
-        answering: members.iter().filter(|member| member.voter).filter(has_responded).count(),
-        leader: (!reports_leader.is_empty()).then(|| reports_leader.contains(&true)),
-    };
-    evaluate_quorum(ReadOutcome::NotAsked, voices)
+    let listed: Vec<_> = members.iter().map(ObservedMember::member).collect();
+    let statuses = members.iter().filter_map(|member| member.state.as_ref().ok());
+    evaluate_quorum(ReadOutcome::NotAsked, VoterResponses::count(&listed, statuses))
 }
 
 /// A handle for querying all members of a cluster, which are discovered through the local member.
@@ -407,7 +371,7 @@ impl Members {
         let client = Client::connect(&self.connect_options).await?;
         let local_status = with_query_timeout(&client, client.status()).await?;
 
-        let alarms = save::reported_alarms(&local_status);
+        let alarms = local_status.alarms();
         let members = match with_query_timeout(&client, client.member_list(false)).await {
             // `etcd grpc-proxy` hides the member list, and forwards requests to any member.
             Ok(members) if members.is_empty() => fallback_members(&[], &local_status),
@@ -418,28 +382,8 @@ impl Members {
             }
         };
 
-        let probes = members
-            .into_iter()
-            .take(MAX_QUERIED_MEMBERS)
-            .map(|member| self.probe_member(member, &local_status));
-        Ok(Probe { members: join_all(probes).await, alarms })
-    }
-
-    async fn probe_member(&self, member: Member, local_status: &Status) -> ObservedMember {
-        let is_own = member.id == local_status.member_id;
-        let state = if is_own {
-            Ok(state_from_status(local_status.clone()))
-        } else {
-            self.query_state(&member).await
-        };
-        ObservedMember {
-            id: member.id,
-            name: member.name,
-            own: is_own,
-            voter: !member.learner,
-            client_urls: member.client_urls,
-            state,
-        }
+        let members = self.survey(&members, Some(local_status.member_id), Ok(local_status)).await;
+        Ok(Probe { members, alarms })
     }
 
     /// Queries the members in `last_known` while the local member is unreachable. The local member
@@ -449,23 +393,36 @@ impl Members {
         last_known: Vec<ObservedMember>,
         local_error: &ProbeError,
     ) -> Vec<ObservedMember> {
-        let probes = last_known.into_iter().take(MAX_QUERIED_MEMBERS).map(|previous| async move {
-            if previous.own {
-                return ObservedMember { state: Err(local_error.clone()), ..previous };
-            }
-            let state = self.query_state(&previous.member()).await;
-            ObservedMember { state, ..previous }
-        });
-        join_all(probes).await
+        let own_id = last_known.iter().find(|member| member.own).map(|member| member.id);
+        let members: Vec<_> = last_known.iter().map(ObservedMember::member).collect();
+        self.survey(&members, own_id, Err(local_error.clone())).await
     }
 
-    /// Queries a member's state.
-    async fn query_state(&self, member: &Member) -> Result<MemberState, ProbeError> {
-        let reached =
-            save::health::probe_member(member, &self.connect_options, ETCD_QUERY_TIMEOUT).await;
-        reached
-            .map(|reached| state_from_status(reached.status))
-            .map_err(|error| ProbeError::Unreachable(error.to_string()))
+    /// Returns `members` with their states. The local member gets `own_state` without a query.
+    async fn survey(
+        &self,
+        members: &[Member],
+        own_id: Option<MemberId>,
+        own_state: Result<Status, ProbeError>,
+    ) -> Vec<ObservedMember> {
+        let members = &members[..members.len().min(MAX_QUERIED_MEMBERS)];
+        let others: Vec<_> = members.iter().filter(|member| Some(member.id) != own_id).collect();
+        let survey = Survey::new(&self.connect_options, ETCD_QUERY_TIMEOUT);
+        let mut answers = survey.ask_all(others).await.into_iter();
+
+        let mut observed = Vec::new();
+        for member in members {
+            let own = Some(member.id) == own_id;
+            let answer = if own { None } else { answers.next() };
+            let state = match answer {
+                None => own_state.clone(),
+                Some((_, Ok(reached))) => Ok(reached.status),
+                Some((_, Err(error))) => Err(ProbeError::Unreachable(error.to_string())),
+            };
+            let Member { id, name, client_urls, learner, .. } = member.clone();
+            observed.push(ObservedMember { id, name, own, voter: !learner, client_urls, state });
+        }
+        observed
     }
 
     /// Connects to the given member.
@@ -543,19 +500,4 @@ fn fallback_members(last_known: &[ObservedMember], local_status: &Status) -> Vec
         });
     }
     members
-}
-
-fn state_from_status(status: Status) -> MemberState {
-    MemberState {
-        leader: status.is_leader(),
-        knows_leader: status.leader.is_some(),
-        version: status.version,
-        learner: status.learner,
-        db_size: status.db_size,
-        db_size_in_use: status.db_size_in_use,
-        quota: status.quota,
-        revision: status.revision,
-        errors: status.errors,
-        cluster_id: status.cluster_id,
-    }
 }

@@ -560,7 +560,10 @@ mod tests {
                 .is(NoticeKind::RestoreEvenMembers)
         );
         assert!(
-            cluster("a=http://a:1,a=http://b:1", "t").notices()[0].text.contains("2 peer URLs")
+            cluster("a=http://a:1,a=http://b:1", "t").notices()[0]
+                .text
+                .to_string()
+                .contains("2 peer URLs")
         );
     }
 

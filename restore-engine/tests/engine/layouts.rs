@@ -496,7 +496,7 @@ fn restore_is_rolled_back_if_a_file_is_opened_during_the_move() {
 
 fn texts_at(notices: &[Notice], level: NoticeLevel) -> Vec<String> {
     let matching = notices.iter().filter(|notice| notice.level == level);
-    matching.map(|notice| notice.text.clone()).collect()
+    matching.map(|notice| notice.text.to_string()).collect()
 }
 
 fn preflight_remarks(plan: &Plan) -> Vec<Notice> {

@@ -71,7 +71,7 @@ fn string_fields_and_notices_match_after_every_change() {
         change(&mut report);
 
         let texts = |level| -> Vec<String> {
-            report.notices_at(level).into_iter().map(|notice| notice.text).collect()
+            report.notices_at(level).into_iter().map(|notice| notice.text.to_string()).collect()
         };
         assert_eq!(codes(&report.notices()), expected);
         assert_eq!(texts(NoticeLevel::Warning), report.warnings);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
-use etcdr_backup::save::parse_alarm;
+use etcdr_node::survey::parse_alarm;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{CertificateStatus, QuotaStatus};
@@ -127,7 +127,7 @@ impl ObservedState {
     /// snapshot would.
     fn detect_rollback(&mut self, now: DateTime<Utc>) {
         let states = self.members.iter().filter_map(|member| member.state.as_ref().ok());
-        let leader = states.into_iter().find(|state| state.leader);
+        let leader = states.into_iter().find(|state| state.is_leader());
         let (Some(leader), Some(cluster_id)) = (leader, self.local_cluster_id) else { return };
 
         let revision = leader.revision;

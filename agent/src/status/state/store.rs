@@ -326,7 +326,7 @@ impl ObservedState {
                 for notice in notices {
                     self.active_warnings.set_text(
                         &kinds::SNAPSHOTS_MISSING,
-                        truncate_text(&notice.text),
+                        truncate_text(&notice.text.to_string()),
                         notice.text.clone(),
                     );
                 }

@@ -154,10 +154,11 @@ pub(super) fn render_text(report: &ClustersReport) -> String {
         let shown_in_columns = [ProblemKind::Stale, ProblemKind::Unproven];
         let others =
             cluster.problems.iter().filter(|issue| !shown_in_columns.contains(&issue.kind));
-        let mut texts: Vec<_> = others.map(|issue| &issue.text).collect();
+        let mut texts: Vec<_> = others.map(|issue| issue.text.clone()).collect();
         for notice in &cluster.notices {
-            if !texts.contains(&&notice.text) {
-                texts.push(&notice.text);
+            let text = notice.text.to_string();
+            if !texts.contains(&text) {
+                texts.push(text);
             }
         }
         lines.extend(

@@ -177,7 +177,7 @@ fn parse_export(input: &mut dyn Read, name: &str) -> Result<Objects, CliError> {
 }
 
 fn corrupt_export_error(what: String) -> CliError {
-    let next = "Export the objects again with --to, and repeat the transfer.".into();
+    let next = "Export the objects again with --to, and repeat the transfer.";
     CliError {
         what,
         diagnosis: Diagnosis::permanent(ExitCode::Damaged, "Nothing was changed.", next),

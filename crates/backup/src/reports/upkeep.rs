@@ -351,7 +351,7 @@ mod tests {
             assert_eq!(notes.len(), expected.len(), "{ages:?}");
             for (note, (code, command)) in notes.iter().zip(expected) {
                 assert!(note.code == *code && !note.is_warning(), "{note:?}");
-                assert!(note.text.clone().commands().any(|it| it.code == *command), "{note:?}");
+                assert!(note.text.commands().any(|it| it.code == *command), "{note:?}");
             }
         }
     }
@@ -362,8 +362,7 @@ mod tests {
         settings.config.prune.cron = Some("@daily".to_owned());
         settings.config.drills.cron = Some("@daily".to_owned());
         let notes = notes(&Upkeep::default(), &settings, NOW);
-        let commands: Vec<_> =
-            notes.iter().map(|note| note.text.clone().commands().count()).collect();
+        let commands: Vec<_> = notes.iter().map(|note| note.text.commands().count()).collect();
         assert_eq!(commands, [0, 2, 0]);
     }
 
@@ -372,7 +371,7 @@ mod tests {
         for is_in_helm_chart in [false, true] {
             let settings = Settings { is_in_helm_chart, ..Settings::default() };
             let text = &notes(&Upkeep::default(), &settings, NOW)[0].text;
-            assert_eq!(text.contains("prune.enabled=true"), is_in_helm_chart, "{text}");
+            assert_eq!(text.to_string().contains("prune.enabled=true"), is_in_helm_chart, "{text}");
         }
     }
 

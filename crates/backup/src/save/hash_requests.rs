@@ -15,10 +15,11 @@
 
 use std::time::Duration;
 
-use etcdr_node::{Client, ConnectOptions, Error as NodeError, HashKvReply, Metrics};
+use etcdr_node::{
+    Client, ConnectOptions, Error as NodeError, HashKvReply, Metrics, response_timeout,
+};
 use etcdr_schemas::manifest::ComputedHashes;
 use etcdr_schemas::{Behavior, MemberId, Revision};
-use etcdr_setup::support::response_timeout::response_timeout;
 use tokio::time::{Instant, sleep};
 
 use super::agreement::{HashResponse, MemberHash, MissingHashReason};

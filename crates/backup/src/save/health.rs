@@ -3,26 +3,15 @@
 //! The queries cover the member list, alarms, the linearizable revision and the status of the other
 //! members. A failed query is recorded, and does not prevent the snapshot.
 
-use std::time::Duration;
-
-use etcdr_node::{Client, ConnectOptions, Error as NodeError, Status};
+use etcdr_node::quorum::{ReadOutcome, VoterResponses, evaluate_quorum};
+use etcdr_node::survey::{ReachError, ReachableMember, Survey, parse_alarm};
+use etcdr_node::{Client, ConnectOptions, Status};
 use etcdr_schemas::manifest::{Alarm, Member};
-use etcdr_schemas::{MemberId, Notice, NoticeKind, Quorum, Revision};
-use etcdr_setup::support::response_timeout::response_timeout;
-use futures_util::StreamExt as _;
-use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
+use etcdr_schemas::{Notice, NoticeKind, Quorum, Revision};
 
 use super::query::{ETCD_QUERY_TIMEOUT, FailedQuery, OptionalEtcdQuery, run_optional_query};
-use super::quorum::{self, ReadOutcome, VoterResponses};
 use super::source::SourceMember;
 use super::v2_store;
-
-/// The maximum number of client URLs to try for each member.
-pub const MAX_CLIENT_URLS: usize = 8;
-
-/// The maximum number of members to query. etcd recommends at most seven members.
-const MAX_QUERIED_MEMBERS: usize = 32;
 
 /// The state of the cluster immediately before a snapshot.
 pub struct ClusterHealth {
@@ -44,16 +33,6 @@ pub struct ClusterHealth {
     pub(crate) has_v2_keys: bool,
     /// Warnings about v2 keys, alarms and errors that the source member reports.
     pub(crate) warnings: Vec<Notice>,
-}
-
-/// A member that reported its status, with the connection to that member.
-pub struct ReachableMember {
-    /// The open connection.
-    pub client: Client,
-    /// The options with which the connection was made, including the URL that responded.
-    pub options: ConnectOptions,
-    /// The member's response.
-    pub status: Status,
 }
 
 impl ClusterHealth {
@@ -132,12 +111,13 @@ pub async fn query_health(source: &SourceMember) -> ClusterHealth {
     let members = members.map_err(&mut record_failure).unwrap_or_default();
 
     let (others, member_failures) = query_other_members(source, &members).await;
-    let quorum = quorum::evaluate_quorum(read_outcome, count_voters(source, &members, &others));
+    let statuses = source.status().into_iter().chain(others.iter().map(|member| &member.status));
+    let quorum = evaluate_quorum(read_outcome, VoterResponses::count(&members, statuses));
     failures.extend(member_failures);
 
     let status = source.status();
     let mut warnings = Vec::from_iter(v2_keys.then(v2_store::v2_keys_not_saved_warning));
-    let alarms = alarms.unwrap_or_else(|| status.map(reported_alarms).unwrap_or_default());
+    let alarms = alarms.unwrap_or_else(|| status.map(Status::alarms).unwrap_or_default());
     warnings.extend(alarms.iter().map(Alarm::notice));
     for error in status.map_or(&[][..], |status| &status.errors) {
         // Alarms and lost quorum are reported separately.
@@ -178,28 +158,13 @@ async fn query_linearizable_revision(source: &SourceMember) -> Result<Revision, 
 /// Listing them appends to the Raft log, so it is only the fallback for a missing status.
 async fn query_alarms(source: &SourceMember) -> Result<Vec<Alarm>, FailedQuery> {
     match source.status() {
-        Some(status) if status.leader.is_some() => Ok(reported_alarms(status)),
+        Some(status) if status.leader.is_some() => Ok(status.alarms()),
         Some(_) => Err(FailedQuery::new(OptionalEtcdQuery::Alarms, NO_LEADER_REASON)),
         None => run_optional_query(OptionalEtcdQuery::Alarms, source.client.alarms()).await,
     }
 }
 
 const NO_LEADER_REASON: &str = "the member has no leader";
-
-/// Parses the alarms from a member's status errors. Unlike listing alarms, this needs no quorum.
-#[must_use]
-pub fn reported_alarms(status: &Status) -> Vec<Alarm> {
-    status.errors.iter().filter_map(|error| parse_alarm(error)).collect()
-}
-
-/// Parses etcd's `AlarmMember` in text form, such as `memberID:7 alarm:CORRUPT`. The text omits a
-/// member ID of 0, which etcd uses if it cannot tell which member is corrupt.
-#[must_use]
-pub fn parse_alarm(error: &str) -> Option<Alarm> {
-    let field = |name: &str| error.split_whitespace().find_map(|word| word.strip_prefix(name));
-    let member_id = field("memberID:").map_or(Some(0), |id| id.parse().ok())?;
-    Some(Alarm { member_id: MemberId(member_id), kind: field("alarm:")?.to_owned() })
-}
 
 /// Returns the linearizable revision or, if that read failed, the highest revision of the other
 /// members.
@@ -211,23 +176,6 @@ fn cluster_revision(linearizable: Option<Revision>, others: &[ReachableMember]) 
     linearizable.or(highest).unwrap_or_default()
 }
 
-/// Counts the voting members and those that responded, and checks if any member reports a leader.
-fn count_voters(
-    source: &SourceMember,
-    members: &[Member],
-    others: &[ReachableMember],
-) -> VoterResponses {
-    let is_voter = |id: MemberId| members.iter().any(|member| member.id == id && !member.learner);
-    let statuses = source.status().into_iter().chain(others.iter().map(|member| &member.status));
-    let has_leader: Vec<bool> = statuses.clone().map(|status| status.leader.is_some()).collect();
-
-    VoterResponses {
-        voters: members.iter().filter(|member| !member.learner).count(),
-        answering: statuses.filter(|status| is_voter(status.member_id)).count(),
-        leader: (!has_leader.is_empty()).then(|| has_leader.contains(&true)),
-    }
-}
-
 /// Queries the status of all members except the source concurrently. Returns the members that
 /// responded, and the failures of the rest.
 async fn query_other_members(
@@ -235,46 +183,18 @@ async fn query_other_members(
     members: &[Member],
 ) -> (Vec<ReachableMember>, Vec<FailedQuery>) {
     let source_id = source.member_id();
-    let others =
-        members.iter().filter(|member| Some(member.id) != source_id).take(MAX_QUERIED_MEMBERS);
-    let queries = others.map(|member| async move {
-        let query = OptionalEtcdQuery::MemberStatus(member.id);
-        let result = probe_member(member, &source.options, ETCD_QUERY_TIMEOUT).await;
-        result.map_err(|error| FailedQuery::new(query, error.to_string()))
-    });
+    let others = members.iter().filter(|member| Some(member.id) != source_id);
 
     let mut reachable = Vec::new();
     let mut failures = Vec::new();
-    for result in join_all(queries).await {
+    for (member, result) in Survey::new(&source.options, ETCD_QUERY_TIMEOUT).ask_all(others).await {
+        let query = OptionalEtcdQuery::MemberStatus(member.id);
         match result {
-            Ok(member) => reachable.push(member),
-            Err(failure) => failures.push(failure),
+            Ok(reached) => reachable.push(reached),
+            Err(error) => failures.push(FailedQuery::new(query, error.to_string())),
         }
     }
     (reachable, failures)
-}
-
-/// The reason why a member is unreachable.
-#[derive(Debug, thiserror::Error)]
-pub enum ReachError {
-    /// The member was added to the cluster but has never started.
-    #[error("the member has not started yet")]
-    NotStarted,
-    /// The member advertises no client URL.
-    #[error("the member does not advertise a client URL")]
-    NoUrl,
-    /// The connection or the request failed.
-    #[error(transparent)]
-    Node(#[from] NodeError),
-    /// A different member responded at the URL. Contains the URL and that member's ID.
-    #[error("endpoint {0} returned an unexpected member ID ({1})")]
-    Other(String, MemberId),
-    /// The member did not respond within the timeout.
-    #[error("timed out after {} s", ETCD_QUERY_TIMEOUT.as_secs())]
-    Late,
-    /// The member has been removed from the cluster.
-    #[error("the member was removed from the cluster")]
-    Removed,
 }
 
 /// Connects to a member at whichever of its client URLs responds first.
@@ -285,83 +205,6 @@ pub async fn connect_to_member(
     member: &Member,
     options: &ConnectOptions,
 ) -> Result<(Client, ConnectOptions), ReachError> {
-    let reached = probe_member(member, options, ETCD_QUERY_TIMEOUT).await;
+    let reached = Survey::new(options, ETCD_QUERY_TIMEOUT).ask(member).await;
     reached.map(|reached| (reached.client, reached.options))
-}
-
-/// Queries the status of whichever member responds at the endpoint of `options`.
-pub async fn probe_endpoint(options: ConnectOptions) -> Result<ReachableMember, NodeError> {
-    let client = Client::connect(&options).await?;
-    let status = client.status().await?;
-    Ok(ReachableMember { client, options, status })
-}
-
-/// Queries a member's status at all of its client URLs at once, because some may be unroutable from
-/// this host, and a loopback URL may lead to another member.
-pub async fn probe_member(
-    member: &Member,
-    options: &ConnectOptions,
-    time_limit: Duration,
-) -> Result<ReachableMember, ReachError> {
-    let query = |url: &String| {
-        let options = options.with_endpoint(url);
-        response_timeout(time_limit, async move {
-            let reached = probe_endpoint(options).await?;
-            if reached.status.member_id != member.id {
-                return Err(ReachError::Other(reached.options.endpoint, reached.status.member_id));
-            }
-            Ok(reached)
-        })
-    };
-    let mut queries = FuturesUnordered::new();
-    for url in member.client_urls.iter().take(MAX_CLIENT_URLS) {
-        queries.push(query(url));
-    }
-
-    let mut failure =
-        if member.name.is_empty() { ReachError::NotStarted } else { ReachError::NoUrl };
-    while let Some(result) = queries.next().await {
-        match result.unwrap_or(Err(ReachError::Late)) {
-            Ok(reached) => return Ok(reached),
-            Err(_) if matches!(&failure, ReachError::Node(error) if error.is_access_problem()) => {}
-            Err(error) => failure = error,
-        }
-    }
-    Err(failure)
-}
-
-#[cfg(test)]
-mod tests {
-    use etcdr_schemas::{ClusterId, RaftIndex, Term};
-
-    use super::*;
-
-    #[test]
-    fn alarms_are_parsed_from_member_status() {
-        let errors = [
-            "memberID:7 alarm:CORRUPT ",
-            "etcdserver: no leader",
-            "memberID:x alarm:Y",
-            "alarm:CORRUPT ",
-        ];
-        let status = Status {
-            cluster_id: ClusterId(1),
-            member_id: MemberId(1),
-            revision: Revision(1),
-            raft_term: Term(1),
-            raft_index: RaftIndex(1),
-            raft_applied_index: RaftIndex(1),
-            leader: None,
-            learner: false,
-            version: String::new(),
-            storage_version: None,
-            db_size: 0,
-            db_size_in_use: 0,
-            quota: None,
-            errors: errors.map(str::to_owned).to_vec(),
-        };
-
-        let alarm = |id| Alarm { member_id: MemberId(id), kind: "CORRUPT".to_owned() };
-        assert_eq!(reported_alarms(&status), [alarm(7), alarm(0)]);
-    }
 }

@@ -5,10 +5,9 @@
 
 use std::time::Duration;
 
-use etcdr_node::Error as NodeError;
+use etcdr_node::{Error as NodeError, response_timeout};
 use etcdr_schemas::MemberId;
 use etcdr_schemas::manifest::UnaskedQuestion;
-use etcdr_setup::support::response_timeout::response_timeout;
 
 /// The timeout for one optional query. Queries of the same kind run concurrently, so together they
 /// delay a snapshot by a few seconds at most.

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use etcdr_node::{Client, ConnectOptions, Error as NodeError, SnapshotStream, Status};
+use etcdr_node::{
+    Client, ConnectOptions, Error as NodeError, SnapshotStream, Status, response_timeout,
+};
 use etcdr_schemas::MemberId;
 use etcdr_setup::Error as SetupError;
-use etcdr_setup::support::response_timeout::response_timeout;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 

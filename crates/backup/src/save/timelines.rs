@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use etcdr_node::response_timeout;
 use etcdr_repository::Repository;
 use etcdr_schemas::lineage::State;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::stream::{SegmentHeader, TimelineId};
 use etcdr_schemas::{ClusterName, Revision};
 use etcdr_setup::backup_cache::BackupCacheLoader;
-use etcdr_setup::support::response_timeout::response_timeout;
 
 use super::query::ETCD_QUERY_TIMEOUT;
 use super::source::SourceMember;

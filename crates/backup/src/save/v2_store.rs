@@ -1,9 +1,8 @@
 //! Detects keys of etcd's v2 API on a live member, and warns that snapshots do not contain them.
 
-use etcdr_node::read_v2_root;
+use etcdr_node::{read_v2_root, response_timeout};
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::{Behavior, EtcdVersion, Notice, NoticeKind};
-use etcdr_setup::support::response_timeout::response_timeout;
 use serde_json::Value;
 
 use super::query::ETCD_QUERY_TIMEOUT;

@@ -69,10 +69,11 @@ async fn save_snapshot(
     let mut warnings = notices.iter().filter(|notice| notice.is_warning());
     // A file that was only discovered may be one that nobody can provide.
     if let Some(skipped) = warnings.clone().find(|it| it.is(NoticeKind::FilesSkipped)) {
-        return Err(skipped.text.clone());
+        return Err(skipped.text.to_string());
     }
     let Some(manifest) = manifests.iter().find(|manifest| is_proof(manifest)) else {
-        let cause = warnings.next().map_or("it is of another cluster", |notice| &notice.text);
+        let cause =
+            warnings.next().map_or("it is of another cluster".into(), |notice| notice.text.clone());
         return Err(format!("the agent's snapshot is incomplete: {cause}"));
     };
     warnings.for_each(|notice| (context.on_event)(Event::Notice(notice)));

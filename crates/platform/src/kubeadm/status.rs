@@ -4,9 +4,8 @@ use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
-use etcdr_node::{ProcessFilter, ProcessStatus};
+use etcdr_node::{ProcessFilter, ProcessStatus, response_timeout};
 use etcdr_setup::support::go_yaml;
-use etcdr_setup::support::response_timeout::response_timeout;
 use etcdr_setup::support::text_file::read_text;
 use serde_json::Value;
 use tokio::net::UnixStream;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use etcdr_setup::support::response_timeout::response_timeout;
+use etcdr_node::response_timeout;
 use serde_json::Value;
 
 use super::cgroup::Engine;

@@ -3,8 +3,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
+use etcdr_node::response_timeout;
 use etcdr_schemas::message::quote;
-use etcdr_setup::support::response_timeout::response_timeout;
 
 use super::properties::Properties;
 use crate::instructions::quote_paths;

@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use etcdr_node::ProcessStatus;
+use etcdr_node::{ProcessStatus, response_timeout};
 use etcdr_restore_engine::LockHolder;
 use etcdr_schemas::message::quote;
-use etcdr_setup::support::response_timeout::response_timeout;
 
 use super::obstacles::{find_start_obstacle, masked_unit, missing_user};
 use super::properties::Properties;

@@ -137,9 +137,17 @@ impl ScenarioRunner<'_> {
 
         for notice in notices {
             if notice.is_warning() {
-                self.checks.record_warning(names::FRESH, EXPECTED_FRESH_DATA, notice.text);
+                self.checks.record_warning(
+                    names::FRESH,
+                    EXPECTED_FRESH_DATA,
+                    notice.text.to_string(),
+                );
             } else {
-                self.checks.record_skipped(names::FRESH, EXPECTED_FRESH_DATA, &notice.text);
+                self.checks.record_skipped(
+                    names::FRESH,
+                    EXPECTED_FRESH_DATA,
+                    &notice.text.to_string(),
+                );
             }
         }
     }

@@ -59,7 +59,7 @@ impl ScenarioRunner<'_> {
             self.checks.record_warning(
                 names::OPENED,
                 EXPECTED_POINT_AVAILABLE,
-                notice.text.clone(),
+                notice.text.to_string(),
             );
         }
         Ok(ResolvedPoint { name: name.clone(), stored: result?, notices })

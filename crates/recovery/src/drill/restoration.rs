@@ -181,7 +181,11 @@ impl ScenarioRunner<'_> {
     fn warn_if_empty_or_v2_keys(&mut self, receipt: &RestoreReceipt) {
         for notice in receipt.plan.notices() {
             if notice.is(NoticeKind::EtcdV2Keys) {
-                self.checks.record_warning(names::KEYS, "all of the cluster's keys", notice.text);
+                self.checks.record_warning(
+                    names::KEYS,
+                    "all of the cluster's keys",
+                    notice.text.to_string(),
+                );
             } else if notice.is(NoticeKind::SnapshotEmpty) {
                 self.observations.warnings.push(notice);
             }

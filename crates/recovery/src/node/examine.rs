@@ -259,7 +259,8 @@ fn non_fatal_finding(checked: DataDir) -> Option<Finding> {
         let message = format!("the member has invalid data at {}: {}", first.place, first.message);
         let commands =
             vec![Subcommand::NodeLeave.args(["--yes"]), Subcommand::NodeReplace.args(["--yes"])];
-        Some(Finding { message, advice: COMPARE_MEMBERS_ADVICE.to_owned(), commands, ..first })
+        let advice = Message::with_commands(COMPARE_MEMBERS_ADVICE, commands);
+        Some(Finding { message, advice, ..first })
     })
 }
 

@@ -55,7 +55,7 @@ impl Proposal {
     #[must_use]
     pub fn omission(&self) -> Option<String> {
         let skipped = self.notices.iter().find(|notice| is_about_skipped_data(notice));
-        self.left_out.as_ref().map(Error::to_string).or(skipped.map(|it| it.text.clone()))
+        self.left_out.as_ref().map(Error::to_string).or(skipped.map(|it| it.text.to_string()))
     }
 }
 

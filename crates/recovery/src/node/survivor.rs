@@ -4,10 +4,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use etcdr_node::{Client, ConnectOptions};
+use etcdr_node::{Client, ConnectOptions, response_timeout};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{RaftIndex, Revision, Term};
-use etcdr_setup::support::response_timeout::response_timeout;
 
 use crate::restore::members::read_without_login;
 

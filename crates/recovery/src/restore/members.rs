@@ -4,10 +4,10 @@ use std::io::ErrorKind;
 use std::time::Duration;
 
 use etcdr_backup::lookup::records::RecordEvidence;
-use etcdr_backup::save::health::{
-    MAX_CLIENT_URLS, ReachError, ReachableMember, probe_endpoint, probe_member, reported_alarms,
+use etcdr_node::survey::{
+    MAX_CLIENT_URLS, ReachError, ReachableMember, Survey, connect_to_port, probe_endpoint,
 };
-use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics};
+use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics, response_timeout};
 use etcdr_restore_engine::kubernetes::Object;
 use etcdr_schemas::address::{Address, host_of, is_loopback_url};
 use etcdr_schemas::lineage::State;
@@ -15,9 +15,7 @@ use etcdr_schemas::manifest::{Alarm, Member};
 use etcdr_schemas::pb::etcd::RangeRequest;
 use etcdr_schemas::{ClusterId, MemberId, RaftIndex, Revision, Term};
 use etcdr_setup::support::peer_addresses::{Overlap, PeerAddresses};
-use etcdr_setup::support::response_timeout::response_timeout;
 use futures_util::future::join_all;
-use tokio::net::TcpStream;
 
 /// The etcd key of the `kube-system` namespace, whose UID identifies a Kubernetes cluster. etcd's
 /// cluster ID is not enough, because a host that loses its data bootstraps an empty cluster with
@@ -283,7 +281,7 @@ async fn probe_peer(
         return closed.unwrap_or((None, MemberState::Unreachable));
     };
     let time_limit = connect.dial_timeout.saturating_add(connect.command_timeout);
-    match probe_member(&Member { client_urls, ..member.clone() }, connect, time_limit).await {
+    match Survey::new(connect, time_limit).ask(&Member { client_urls, ..member.clone() }).await {
         Ok(reached) => {
             let options = reached.options.clone();
             let state = state_of(Ok(reached), &options).await;
@@ -389,17 +387,6 @@ async fn state_if_port_closed(endpoint: &str, limit: Duration) -> Option<MemberS
     })
 }
 
-/// Opens a TCP connection to a URL. Returns `None` if the URL has no host or no port.
-async fn connect_to_port(endpoint: &str, limit: Duration) -> Option<Result<(), ErrorKind>> {
-    let Address { host, port, .. } = Address::parse(endpoint)?;
-    let address = format!("{host}:{}", port?);
-
-    Some(match response_timeout(limit, TcpStream::connect(address)).await {
-        Ok(connected) => connected.map(drop).map_err(|error| error.kind()),
-        Err(_) => Err(ErrorKind::TimedOut),
-    })
-}
-
 /// Completes a member's status, and tests with a linearizable read whether the member has quorum.
 async fn read_status(reached: ReachableMember) -> Result<MemberState, NodeError> {
     let ReachableMember { client, status: response, .. } = reached;
@@ -423,7 +410,7 @@ async fn read_status(reached: ReachableMember) -> Result<MemberState, NodeError>
         raft_term: response.raft_term,
         raft_index: response.raft_index,
         cluster_uid: cluster_uid(&client).await,
-        alarms: reported_alarms(&response),
+        alarms: response.alarms(),
         members: client.member_list(false).await.unwrap_or_default(),
         records: RecordEvidence::default(),
     };

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use chrono::{DateTime, Utc};
 use etcdr_backup::list::timeline;
-use etcdr_backup::save::health::MAX_CLIENT_URLS;
-use etcdr_node::ConnectOptions;
+use etcdr_node::survey::MAX_CLIENT_URLS;
+use etcdr_node::{ConnectOptions, response_timeout};
 use etcdr_platform::detect::{is_data_dir_of_this_host, saved_member};
 use etcdr_platform::saved::{find_saved_tls_files, use_saved_tls_files};
 use etcdr_platform::{LocalControlPlane, SavedFiles};
@@ -22,7 +22,6 @@ use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId, Notice, NoticeKind, Revision};
 use etcdr_setup::settings::Settings;
 use etcdr_setup::support::peer_addresses::{Overlap, PeerAddresses};
-use etcdr_setup::support::response_timeout::response_timeout;
 use futures_util::future::join_all;
 
 use super::PlannedRestore;

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use etcdr_node::response_timeout;
 use etcdr_platform::detect::is_data_dir_of_this_host;
 use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, Target};
 use etcdr_restore_engine::restore::{old_member, receipt_paths};
@@ -10,7 +11,6 @@ use etcdr_schemas::report::RestorePlan;
 use etcdr_schemas::{Notice, NoticeKind, Revision, Subcommand, SuggestedCommand};
 use etcdr_setup::settings::Settings;
 use etcdr_setup::state::read_json;
-use etcdr_setup::support::response_timeout::response_timeout;
 use serde_json::Value;
 
 use crate::error::restore::RestoreRefusal;

@@ -363,8 +363,12 @@ mod tests {
 
         for (salvage, is_lossless) in cases {
             let text = replay_base_warning(&salvage, false).unwrap().text;
-            assert_eq!(text.contains("No write in this member's WAL"), is_lossless, "{text}");
-            assert!(text.ends_with("bad page."), "{text}");
+            assert_eq!(
+                text.to_string().contains("No write in this member's WAL"),
+                is_lossless,
+                "{text}"
+            );
+            assert!(text.to_string().ends_with("bad page."), "{text}");
         }
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use etcdr_node::response_timeout;
 use etcdr_repository::{Repository, StoreWatch};
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{Diagnose, Notice, NoticeKind};
@@ -12,7 +13,6 @@ use tokio::time::Instant;
 
 use super::Settings;
 use crate::Error;
-use crate::support::response_timeout::response_timeout;
 
 /// The timeout for a whole query on one repository.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);

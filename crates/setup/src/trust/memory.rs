@@ -60,7 +60,7 @@ pub enum Fault {
 
 impl fmt::Display for Missing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.notice().text)
+        f.write_str(&self.notice().text.to_string())
     }
 }
 

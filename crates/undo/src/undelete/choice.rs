@@ -255,7 +255,7 @@ impl Choice {
             self.notices.extend(skipped.iter().take(MAX_LISTED).map(SkippedData::notice));
             return;
         };
-        let mut text = first.text.clone();
+        let mut text = first.text.to_string();
         for data in skipped.iter().take(MAX_LISTED) {
             text = format!("{text}. {}", data.notice().text);
         }

@@ -194,7 +194,8 @@ impl<'a> ExternalSnapshotAudit<'a> {
 
         template.tool_version.clone_from(&request.tool_version);
         template.inventory.objects = repository.objects;
-        let mut notes = repository.notices.iter().map(|note| note.text.clone()).collect::<Vec<_>>();
+        let mut notes =
+            repository.notices.iter().map(|note| note.text.to_string()).collect::<Vec<_>>();
         notes.extend(
             (listing.older > 0)
                 .then(|| format!("skipped {}", counted(listing.older, "older file"))),
@@ -231,17 +232,17 @@ impl<'a> ExternalSnapshotAudit<'a> {
         let place = listing.cluster.as_str();
         for notice in notices {
             let kind = if notice.is_warning() { STALE_DATA } else { FRESHNESS_UNKNOWN };
-            self.cluster_findings.push(kind.at(place, notice.text));
+            self.cluster_findings.push(kind.at(place, notice.text.to_string()));
         }
 
         let conflict = listing.latest_time_conflict();
         self.cluster_findings
-            .extend(conflict.map(|notice| FRESHNESS_UNKNOWN.at(place, notice.text)));
+            .extend(conflict.map(|notice| FRESHNESS_UNKNOWN.at(place, notice.text.to_string())));
         // A file that is still being written is reported separately.
         let skipped = listing.skipped_notices(now).into_iter();
         for notice in skipped.filter(|notice| !notice.is(NoticeKind::ExternalNotExamined)) {
             let kind = if notice.is_warning() { NEWER_FILE_SKIPPED } else { OBJECTS_NOT_EXAMINED };
-            self.cluster_findings.push(kind.at(place, notice.text));
+            self.cluster_findings.push(kind.at(place, notice.text.to_string()));
         }
     }
 

@@ -10,12 +10,11 @@ use etcdr_backup::save::query::{
 };
 use etcdr_backup::save::source::SourceMember;
 use etcdr_backup::save::{AgreementPolicy, source};
-use etcdr_node::{Client, Error as NodeError, Metrics, Status};
+use etcdr_node::{Client, Error as NodeError, Metrics, Status, response_timeout};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::Checked;
 use etcdr_schemas::units::Span;
 use etcdr_schemas::{MemberId, Message, Revision, Subcommand, message};
-use etcdr_setup::support::response_timeout::response_timeout;
 
 use super::ConfigChecker;
 

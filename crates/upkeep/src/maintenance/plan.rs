@@ -4,13 +4,14 @@ use std::fmt;
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
-use etcdr_backup::save::parse_alarm;
+use etcdr_node::Status;
+use etcdr_node::survey::parse_alarm;
 use etcdr_schemas::config::DefragmentConfig;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::{MemberId, Revision, Subcommand};
 
-use super::{MemberState, ObservedMember};
+use super::ObservedMember;
 
 /// The maximum number of revisions by which a member may lag behind the most recent member. A
 /// member that lags further may be receiving a snapshot from the leader, and no member may be
@@ -151,14 +152,14 @@ pub fn order(
     let mut order: Vec<_> = states
         .iter()
         .filter(|(_, state)| situation.force || needs_defragmentation(state, config))
-        .map(|(id, state)| (state.leader, *id))
+        .map(|(id, state)| (state.is_leader(), *id))
         .collect();
     order.sort_unstable();
     Ok(order.into_iter().map(|(_, id)| id).collect())
 }
 
 /// Returns the state of each member, or a [`Refusal`] unless the whole cluster is healthy.
-fn require_healthy(members: &[ObservedMember]) -> Result<Vec<(MemberId, &MemberState)>, Refusal> {
+fn require_healthy(members: &[ObservedMember]) -> Result<Vec<(MemberId, &Status)>, Refusal> {
     let mut states = Vec::new();
     for member in members {
         let id = member.id;
@@ -182,7 +183,7 @@ fn require_healthy(members: &[ObservedMember]) -> Result<Vec<(MemberId, &MemberS
         }
     }
 
-    match states.iter().filter(|(_, state)| state.leader).count() {
+    match states.iter().filter(|(_, state)| state.is_leader()).count() {
         1 => Ok(states),
         count => Err(Refusal::Leaders(count)),
     }
@@ -194,7 +195,7 @@ pub(super) fn excessive_revision_lag(newest: Revision, member: Revision) -> Opti
     (lag > MAX_LAG).then_some(lag)
 }
 
-fn needs_defragmentation(state: &MemberState, config: &DefragmentConfig) -> bool {
+fn needs_defragmentation(state: &Status, config: &DefragmentConfig) -> bool {
     let free_bytes = state.db_size.saturating_sub(state.db_size_in_use);
     let fragmentation = free_bytes as f64 / state.db_size.max(1) as f64;
     state.db_size >= config.min_size.0 && fragmentation >= config.min_fragmentation
@@ -351,10 +352,10 @@ mod tests {
         RoundConditions { is_mine: true, saving: false, force: false };
 
     fn member(id: u64, leader: bool) -> ObservedMember {
-        let state = MemberState {
+        let state = Status {
             version: "3.5.30".into(),
-            leader,
-            knows_leader: true,
+            member_id: MemberId(id),
+            leader: Some(MemberId(if leader { id } else { 99 })),
             learner: false,
             db_size: 200 << 20,
             db_size_in_use: 50 << 20,
@@ -362,6 +363,7 @@ mod tests {
             revision: Revision(50_000),
             errors: Vec::new(),
             cluster_id: etcdr_schemas::ClusterId(7),
+            ..Status::default()
         };
         ObservedMember {
             id: MemberId(id),
@@ -389,7 +391,7 @@ mod tests {
         };
         assert_eq!(plan(&three_members(), IDLE_AGENT), [5, 9, 3]);
 
-        let with_last_member = |modify: fn(&mut MemberState)| {
+        let with_last_member = |modify: fn(&mut Status)| {
             let mut members = three_members();
             modify(members[2].state.as_mut().unwrap());
             members
@@ -442,8 +444,14 @@ mod tests {
                 },
                 Refusal::Behind(MemberId(9), 50_000),
             ),
-            (|members| members[1].state.as_mut().unwrap().leader = false, Refusal::Leaders(0)),
-            (|members| members[0].state.as_mut().unwrap().leader = true, Refusal::Leaders(2)),
+            (
+                |members| members[1].state.as_mut().unwrap().leader = Some(MemberId(99)),
+                Refusal::Leaders(0),
+            ),
+            (
+                |members| members[0].state.as_mut().unwrap().leader = Some(members[0].id),
+                Refusal::Leaders(2),
+            ),
             (Vec::clear, Refusal::Leaders(0)),
         ];
         for (change, expected) in cases {

@@ -227,7 +227,7 @@ async fn check_freshness(
 
     for (kind, notices) in [(ProblemKind::Stale, stale), (ProblemKind::Unreadable, skipped)] {
         for warning in notices.iter().filter(|notice| notice.is_warning()) {
-            status.add(kind, &warning.text);
+            status.add(kind, warning.text.to_string());
         }
         status.notices.extend(notices);
     }

@@ -267,7 +267,8 @@ async fn each_drill_stores_a_signed_report_and_notifies_once_per_change() {
 
         assert_eq!(requests.lock().unwrap().len() - before, calls, "{verdict} at {minute}");
         assert_eq!(concluded.report.notified.map(DrillVerdict::name), notified);
-        let texts: Vec<_> = concluded.notices.iter().map(|notice| notice.text.as_str()).collect();
+        let texts: Vec<_> =
+            concluded.notices.iter().map(|notice| notice.text.to_string()).collect();
         let warnings = texts.join("\n");
         assert!(warnings.contains(warning) && warnings.is_empty() == warning.is_empty());
         assert!(!warnings.contains("secret-path"), "{warnings}");

@@ -566,7 +566,7 @@ fn every_defect_is_reported_at_its_level_and_no_lower() {
         let finding = finding.unwrap_or_else(|| panic!("{code} at {level}: {reported:?}"));
 
         assert!(!finding.place.is_empty() && !finding.message.is_empty(), "{finding:?}");
-        assert!(finding.advice.ends_with('.'), "{finding:?}");
+        assert!(finding.advice.to_string().ends_with('.'), "{finding:?}");
 
         for lower_level in Level::ALL.into_iter().filter(|lower_level| lower_level < level) {
             let early_findings = findings_at_level(lower_level, &snapshot);

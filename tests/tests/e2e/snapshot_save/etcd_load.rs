@@ -195,7 +195,8 @@ fn defragmentation_is_sequential_ends_with_the_leader_and_needs_all_members() {
 
     let (messages, events) = defragment(&members, forced);
     let probed = Runtime::new().unwrap().block_on(members.probe(&[])).unwrap().members;
-    let leader = probed.iter().find(|member| member.state.as_ref().is_ok_and(|state| state.leader));
+    let leader =
+        probed.iter().find(|member| member.state.as_ref().is_ok_and(etcdr_node::Status::is_leader));
     let mut ids = Vec::new();
     for event in &events {
         let Event::Defragmented { member, result: Ok((before, after)), .. } = event else {

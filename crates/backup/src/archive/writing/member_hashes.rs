@@ -6,11 +6,10 @@
 
 use std::time::Duration;
 
-use etcdr_node::{Client, ConnectOptions, HashKvReply};
+use etcdr_node::{Client, ConnectOptions, HashKvReply, response_timeout};
 use etcdr_schemas::manifest::HashKv;
 use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{Behavior, MemberId, Revision};
-use etcdr_setup::support::response_timeout::response_timeout;
 use tokio::time::Instant;
 
 use super::archiver::{Archiver, other_voting_members};

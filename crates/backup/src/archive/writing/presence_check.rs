@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
+use etcdr_node::response_timeout;
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::{ClusterName, Revision, SnapshotId};
 use etcdr_setup::OperationError as _;
-use etcdr_setup::support::response_timeout::response_timeout;
 use tokio::time::Instant;
 
 use super::archiver::Archiver;

@@ -34,7 +34,7 @@ pub struct MissingChanges {
 
 impl fmt::Display for MissingChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.notice().text)
+        f.write_str(&self.notice().text.to_string())
     }
 }
 

@@ -32,7 +32,7 @@ async fn note(steps: &[Step], revision: i64) -> Option<String> {
     let notices = opened.await.unwrap().plan(options).unwrap().report().notices();
     let note = notices.into_iter().find(|notice| notice.is(NoticeKind::RestoreLaterChanges))?;
     assert!(!note.is_warning());
-    Some(note.text)
+    Some(note.text.to_string())
 }
 
 #[tokio::test]
