@@ -318,7 +318,7 @@ impl SupervisorLoop {
                     );
                 }
                 NodePhase::Waiting => {
-                    tracing::warn!(why, next = next.to_string(), "supervisor will retry")
+                    tracing::warn!(why, next = next.to_string(), "supervisor will retry");
                 }
                 _ => tracing::info!(phase = phase.name(), why, "supervisor status changed"),
             }

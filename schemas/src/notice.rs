@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::message::Message;
-use crate::message::json::{TextFields, describe_text};
+use crate::message::json::{Describe, TextFields};
 
 mod kinds;
 mod unevaluated;
@@ -20,6 +20,7 @@ pub use unevaluated::Unevaluated;
 
 /// A warning or a note.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(transform = Describe("text", "The message for the user. Its wording may change."))]
 pub struct Notice {
     /// A stable code, such as `snapshot.suspect`.
     pub code: String,
@@ -27,7 +28,6 @@ pub struct Notice {
     pub level: NoticeLevel,
     /// The message for the user. Its wording may change.
     #[serde(flatten, with = "TextFields")]
-    #[schemars(transform = describe_text)]
     pub text: Message,
     /// The data that the warning is about, which a restore's report lists in a field of its own.
     #[serde(skip)]

@@ -7,7 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::Message;
-use crate::message::json::{NextFields, describe_text};
+use crate::message::json::{Describe, NextFields};
 
 mod audit;
 mod clusters;
@@ -245,6 +245,7 @@ pub struct KeygenReport {
 
 /// The report that a failed command prints with `--output json`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[schemars(transform = Describe("next", "The recommended next step."))]
 pub struct ErrorReport {
     /// The error message.
     pub error: String,
@@ -252,7 +253,6 @@ pub struct ErrorReport {
     pub safe: String,
     /// The recommended next step.
     #[serde(flatten, with = "NextFields")]
-    #[schemars(transform = describe_text)]
     pub next: Message,
     /// The exit code.
     pub exit_code: u8,

@@ -363,7 +363,7 @@ impl ObservedState {
             let cause = has_unreached_members.then_some(WarningCause::NoQuorum);
             self.active_warnings.raise_with_cause(
                 &kinds::SNAPSHOT_WARNING,
-                &notice.text.to_string(),
+                notice.text.to_string(),
                 notice.text.clone(),
                 cause,
                 now,

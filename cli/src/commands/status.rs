@@ -192,7 +192,7 @@ fn render_full_status(report: &StatusReport) -> String {
     let health = &report.health;
     let started = relative(report.started_at, report.at);
     let mut lines = vec![
-        render_potential_data_loss(&health),
+        render_potential_data_loss(health),
         format!("cluster              {}", report.cluster),
         format!("agent                {} {}, started {started}", report.agent, report.version),
     ];
@@ -252,11 +252,11 @@ fn render_full_status(report: &StatusReport) -> String {
 
     lines.push(String::new());
     lines.extend(render_notes(report));
-    for warning in brief::warnings_not_in_health_summary(report, &health) {
+    for warning in brief::warnings_not_in_health_summary(report, health) {
         lines.push(text_wrap::wrap_labeled_line(&brief::warning_line(warning)));
         lines.push(text_wrap::wrap_labeled_line(&format!("  next: {}", warning.next)));
     }
-    lines.extend(brief::overall_health_lines(&health, report));
+    lines.extend(brief::overall_health_lines(health, report));
     lines.join("\n")
 }
 

@@ -167,7 +167,7 @@ impl Platform for Systemd {
     }
 
     fn check_settings(&self, health: &HostHealth, has_peers: bool) -> Result<(), Error> {
-        Ok(health::check_unit(&self.unit, health, has_peers)?)
+        health::check_unit(&self.unit, health, has_peers)
     }
 
     async fn hold(&self, on_event: EventCallback<'_>) -> Result<String, Error> {

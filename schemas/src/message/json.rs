@@ -1,13 +1,8 @@
 //! The pairs of JSON fields in which reports write a [`Message`]: its rendered text, and its parts.
 //!
-//! A report has only the message. Its field names one of these types:
-//!
-//! ```text
-//! #[serde(flatten, with = "TextFields")]
-//! #[schemars(transform = describe_text)]
-//! pub text: Message,
-//! ```
+//! A report has only the message, in a field such as `#[serde(flatten, with = "TextFields")]`.
 
+use schemars::transform::Transform;
 use schemars::{JsonSchema, Schema};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -83,12 +78,14 @@ impl AdviceFields {
     }
 }
 
-/// Makes the documentation of a report's field the description of the rendered text.
-pub(crate) fn describe_text(schema: &mut Schema) {
-    let Some(description) = schema.remove("description") else { return };
-    for name in ["text", "next", "advice"] {
-        if let Some(property) = schema.pointer_mut(&format!("/properties/{name}")) {
-            property["description"] = description.clone();
+/// The name of a rendered text, and its description in a report's schema. The documentation of a
+/// flattened field does not reach the schema.
+pub(crate) struct Describe(pub(crate) &'static str, pub(crate) &'static str);
+
+impl Transform for Describe {
+    fn transform(&mut self, schema: &mut Schema) {
+        if let Some(property) = schema.pointer_mut(&format!("/properties/{}", self.0)) {
+            property["description"] = self.1.into();
         }
     }
 }

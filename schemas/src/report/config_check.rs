@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Upkeep;
 use crate::config::Problem;
-use crate::message::json::{OptionalNextFields, allow_null_next, describe_text};
+use crate::message::json::{Describe, OptionalNextFields, allow_null_next};
 use crate::{Message, Notice};
 
 /// The report of `etcdr config check`.
@@ -29,6 +29,8 @@ pub struct ConfigCheckReport {
 
 /// One configuration check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(transform = Describe("next", "The recommended action, if any."))]
+#[schemars(transform = allow_null_next)]
 pub struct ConfigCheck {
     /// The stable name of the check, such as `etcd.rights`.
     pub name: String,
@@ -38,7 +40,6 @@ pub struct ConfigCheck {
     pub detail: String,
     /// The recommended action, if any.
     #[serde(flatten, with = "OptionalNextFields")]
-    #[schemars(transform = describe_text, transform = allow_null_next)]
     pub next: Message,
 }
 

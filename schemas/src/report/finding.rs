@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::Message;
-use crate::message::json::{AdviceFields, describe_text};
+use crate::message::json::{AdviceFields, Describe};
 use crate::{Subcommand, SuggestedCommand};
 
 /// The severity of a finding.
@@ -23,6 +23,7 @@ pub enum Severity {
 
 /// An issue found by a check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(transform = Describe("advice", "The recommended action."))]
 pub struct Finding {
     /// A stable code, such as `bolt.page.unreachable`.
     pub code: String,
@@ -34,7 +35,6 @@ pub struct Finding {
     pub message: String,
     /// The recommended action.
     #[serde(flatten, with = "AdviceFields")]
-    #[schemars(transform = describe_text)]
     pub advice: Message,
 }
 

@@ -3,12 +3,14 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::message::json::{NextFields, TextFields, describe_text};
+use crate::message::json::{Describe, NextFields, TextFields};
 use crate::{Message, SuggestedCommand};
 
 /// The overall health: the most severe active condition, the potential data loss and the first step
 /// to take.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(transform = Describe("text", "A one-sentence description of the condition."))]
+#[schemars(transform = Describe("next", "The recommended action; empty if none is needed."))]
 pub struct Health {
     /// The most severe active condition.
     pub state: HealthState,
@@ -18,7 +20,6 @@ pub struct Health {
     pub title: String,
     /// A one-sentence description of the condition.
     #[serde(flatten, with = "TextFields")]
-    #[schemars(transform = describe_text)]
     pub text: Message,
     /// A description of the potential data loss if etcd had to be restored now.
     ///
@@ -29,7 +30,6 @@ pub struct Health {
     pub loss: String,
     /// The recommended action; empty if none is needed.
     #[serde(flatten, with = "NextFields")]
-    #[schemars(transform = describe_text)]
     pub next: Message,
     /// The first command to run.
     #[serde(default, skip_serializing_if = "Option::is_none")]

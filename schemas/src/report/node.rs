@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 use crate::Message;
 use crate::ids::{ClusterId, MemberId};
 use crate::manifest::Member;
-use crate::message::json::{OptionalNextFields, describe_text};
+use crate::message::json::{Describe, OptionalNextFields};
 use crate::node_phase::NodePhase;
 
 /// The status of the supervisor (`etcdr node`). It is saved in the state directory, where `etcdr
 /// node status` reads it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(transform = Describe("next", "The recommended action; empty if none is needed."))]
 pub struct NodeStatus {
     /// The current phase.
     pub phase: NodePhase,
@@ -20,7 +21,6 @@ pub struct NodeStatus {
     pub why: String,
     /// The recommended action; empty if none is needed.
     #[serde(flatten, with = "OptionalNextFields")]
-    #[schemars(transform = describe_text)]
     pub next: Message,
     /// When the phase started.
     pub since: DateTime<Utc>,

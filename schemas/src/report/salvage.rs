@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Named;
 use crate::ids::{ClusterId, MemberId, RaftIndex, Term};
-use crate::message::json::{NextFields, describe_text};
+use crate::message::json::{Describe, NextFields};
 use crate::notice::Unevaluated;
 use crate::revision::Revision;
 use crate::{Message, Notice, NoticeKind};
@@ -127,6 +127,10 @@ pub struct WalPosition {
 
 /// What can be recovered from a data directory, and how.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(transform = Describe(
+    "next",
+    "The command that recovers the most data, and what it would lose."
+))]
 pub struct SalvageAdvice {
     /// The position of the directory's WAL, if any of it is readable.
     pub wal: Option<WalPosition>,
@@ -134,7 +138,6 @@ pub struct SalvageAdvice {
     pub salvage: Option<Salvage>,
     /// The command that recovers the most data, and what it would lose.
     #[serde(flatten, with = "NextFields")]
-    #[schemars(transform = describe_text)]
     pub next: Message,
 }
 

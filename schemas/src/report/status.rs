@@ -11,7 +11,7 @@ use super::stream::StreamStatus;
 use super::upkeep::Upkeep;
 use crate::ids::{ClusterId, ClusterName, MemberId, SnapshotId};
 use crate::manifest::Alarm;
-use crate::message::json::{NextFields, TextFields, describe_text};
+use crate::message::json::{Describe, NextFields, TextFields};
 use crate::pause::SharedPause;
 use crate::quorum::Quorum;
 use crate::repository::AgentRecipients;
@@ -403,6 +403,8 @@ pub struct QuotaStatus {
 
 /// A condition that needs attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[schemars(transform = Describe("text", "A description of the condition."))]
+#[schemars(transform = Describe("next", "The recommended action."))]
 pub struct StatusWarning {
     /// A stable code, such as `capture.failed`.
     pub code: String,
@@ -416,11 +418,9 @@ pub struct StatusWarning {
     pub count: u64,
     /// A description of the condition.
     #[serde(flatten, with = "TextFields")]
-    #[schemars(transform = describe_text)]
     pub text: Message,
     /// The recommended action.
     #[serde(flatten, with = "NextFields")]
-    #[schemars(transform = describe_text)]
     pub next: Message,
 }
 

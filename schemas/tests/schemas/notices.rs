@@ -131,7 +131,9 @@ fn stored_finding_is_written_as_it_was_read() {
         ("`etcdr audit`", json!([audit])),
         ("Run `etcdr audit`, then `etcdctl` and `etcdr audit`.", json!([audit, audit])),
     ] {
-        let mut stored = json!({"code": "a", "severity": "damage", "place": "", "message": "", "advice": advice});
+        let mut stored = json!({
+            "code": "a", "severity": "damage", "place": "", "message": "", "advice": advice,
+        });
         if !commands.is_null() {
             stored["commands"] = commands;
         }

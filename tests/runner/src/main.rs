@@ -2,7 +2,6 @@
 //!
 //! Unlike `cargo test`, it runs several test executables at once, fails if one leaves a process
 //! behind, and records when the tests outside the gate last passed. No test is retried.
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line tool")]
 #![expect(clippy::disallowed_methods, reason = "`contain` ends the processes of each job")]
 
 mod contain;

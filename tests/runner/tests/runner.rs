@@ -1,5 +1,5 @@
 //! Runs the test runner on a tiny workspace whose tests pass, fail, skip and leak.
-#![expect(clippy::unwrap_used, clippy::disallowed_methods, reason = "all of it is tests")]
+#![expect(clippy::disallowed_methods, reason = "all of it is tests")]
 
 use std::fs;
 use std::path::Path;

@@ -178,8 +178,8 @@ fn corruption_error(report: &InspectReport) -> CliError {
             message![
                 "Run ",
                 Subcommand::Inspect.command().value(&report.subject),
-                " to see all findings and what is still readable. If you need to restore, use another \
-             snapshot."
+                " to see all findings and what is still readable. If you need to restore, use \
+                 another snapshot."
             ],
         ),
     }

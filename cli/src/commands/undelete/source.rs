@@ -262,7 +262,8 @@ fn unverified_source_error(pinned: CommandLine) -> CliError {
             ExitCode::NotCovered,
             "Nothing was changed.",
             message![
-                "To use only signed data, pass --public-key. If you know who stored this data, run ",
+                "To use only signed data, pass --public-key. If you know who stored this data, \
+                 run ",
                 pinned.into_command(),
                 "."
             ],
@@ -307,12 +308,16 @@ async fn search_deletion(
     let choice = Box::pin(search.choose()).await?;
     output::print_notices(&choice.notices, global.quiet);
     if choice.points.is_empty() && choice.has_unusable_backup {
-        return Err(CliError { what: "cannot find the deletion: a backup that may show it is unusable".into(), diagnosis: Diagnosis::permanent(ExitCode::Damaged, "Nothing was changed.", message![
-                "Check the names, and use an intact copy of the backups if there is one. To list \
-                 the recovery points, run ",
-                Subcommand::Timeline,
-                "."
-            ]) }
+        let next = message![
+            "Check the names, and use an intact copy of the backups if there is one. To list the \
+             recovery points, run ",
+            Subcommand::Timeline,
+            "."
+        ];
+        return Err(CliError {
+            what: "cannot find the deletion: a backup that may show it is unusable".into(),
+            diagnosis: Diagnosis::permanent(ExitCode::Damaged, "Nothing was changed.", next),
+        }
         .into());
     }
     if let Some(point) = &args.incident

@@ -9,7 +9,7 @@ use crate::Error;
 /// Fails if `report` shows that the stored data `name` is corrupt.
 pub fn require_intact(name: &str, report: &VerifyReport) -> Result<(), Error> {
     match first_corruption(report) {
-        Some(finding) => Err(Error::CorruptSource { name: name.to_owned(), finding }.into()),
+        Some(finding) => Err(Error::CorruptSource { name: name.to_owned(), finding }),
         None => Ok(()),
     }
 }

@@ -113,7 +113,7 @@ fn read_ends(dir: &Path, files: &[String]) -> (Vec<SegmentHeader>, Vec<SkippedDa
             // The agent has uploaded the file since the listing.
             Err(Error::Setup(SetupError::Io(error))) if error.kind() == ErrorKind::NotFound => {}
             Err(Error::Setup(SetupError::Io(error))) => {
-                unusable.push(SkippedData::unreadable_spool(&path, &error))
+                unusable.push(SkippedData::unreadable_spool(&path, &error));
             }
             Err(error) => unusable.push(SkippedData::from_error(path.display(), &error)),
         }

@@ -2,7 +2,7 @@
 
 use etcdr_platform::detect::saved_member;
 use etcdr_platform::kubeadm::obstacles::{duplicate_manifest, stopped_runtime, unavailable_image};
-use etcdr_platform::status::{ProcessState, ServiceStatus, StartObstacle};
+use etcdr_platform::status::{ProcessState, StartObstacle};
 use etcdr_platform::systemd::obstacles::{masked_unit, missing_user};
 use etcdr_repository::{FileContent, HostFile};
 use etcdr_schemas::report::RecoverCause;
@@ -98,7 +98,8 @@ pub(super) const LOCKED: FactsChange =
 const YOUNG: FactsChange =
     |f| f.outage.as_mut().unwrap().service.time_to_start = Some(std::time::Duration::from_secs(25));
 const WRONG_CERTIFICATE: FactsChange = |f| {
-    f.outage.as_mut().unwrap().service.rejected_certificate = Some(("/peer.crt".into(), "is wrong"))
+    let service = &mut f.outage.as_mut().unwrap().service;
+    service.rejected_certificate = Some(("/peer.crt".into(), "is wrong"));
 };
 const BEHIND: FactsChange = |f| f.database = Some(database("/d", 80));
 const RESTORED_LATER: FactsChange =

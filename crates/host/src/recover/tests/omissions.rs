@@ -23,7 +23,7 @@ const CORRUPT: FactsChange = |f| f.backups.skipped.push(SkippedData::corrupt("fi
 const OUTAGE: FactsChange = |f| {
     f.backups
         .skipped
-        .push(SkippedData::unreachable("bucket", &Error::Recovery(RecoveryError::NoCondition)))
+        .push(SkippedData::unreachable("bucket", &Error::Recovery(RecoveryError::NoCondition)));
 };
 const OWN_DIRECTORY: FactsChange = |f| f.requested_database = f.database.clone();
 const AS_FILE: FactsChange = |f| f.is_file_requested = true;
