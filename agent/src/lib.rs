@@ -18,9 +18,14 @@
 //!   requests ([`command`]). [`maintenance`] compacts and defragments etcd.
 //! - [`event`] defines all events. [`log`], [`metrics`] and [`status`] are derived only from
 //!   events. [`pages`] serves them over HTTP, and [`admin`] implements the admin API.
+//! - [`supervisor`] keeps the etcd process running for `etcdr node`.
 //! - [`serve()`] assembles these parts for the calling binary.
 //! - [`night_watch`] is monitor-only mode, which runs without etcd. It reports on all clusters and
 //!   drills external snapshots.
+//!
+//! The agents try to acquire the lock for a run in order of rank. An agent ranks highest if its
+//! member is up to date, reports no errors and is not the leader. A member without a leader ranks
+//! last. The first agent tries at once, the second after one takeover period, and so on.
 //!
 //! Invariants:
 //!
@@ -37,7 +42,7 @@
 //!   for years needs no more memory than an agent that runs for a day.
 //! - **An invalid configuration has no effect.** The previous configuration stays in use.
 //!
-//! To learn the code, follow one scheduled run through `run::capturing`, `claims` and
+//! To learn the code, follow one scheduled run through `run::saving`, `claims` and
 //! [`etcdr_backup::save`].
 //!
 //! All agents of a cluster identify a run by its scheduled time, even if their clocks differ:

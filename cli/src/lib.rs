@@ -2,7 +2,11 @@
 //!
 //! This crate parses the command line, renders results and chooses the exit code. The library
 //! crates do the actual work. Only this crate reads arguments, the environment, the clock and
-//! random numbers, or prints text.
+//! random numbers, or prints text. It is a library only so that it builds sooner.
+//!
+//! `commands` has one file for each command. They share `failure` (their error type), `exit` (which
+//! reports errors), `output` (which prints results) and `context` (the clock, random numbers and
+//! the environment).
 
 mod agent_flags;
 mod child;

@@ -38,7 +38,9 @@
 //!   schema descriptions, so they are part of the contract. Reports may gain fields, but never
 //!   lose one.
 //! - All input is untrusted. Each stored object has a size limit, and a manifest with inconsistent
-//!   fields fails to parse.
+//!   fields fails to parse. Parsing JSON takes up to 20 times its size, a response of etcd 44
+//!   times, and the configuration 128 MiB.
+//! - A stored checksum is encrypted unless `tests/schemas/checksums.rs` declares it public.
 //!
 //! Start with [`manifest::Manifest`]: most other types are parts of it or refer to it.
 //!

@@ -16,6 +16,18 @@
 //! [`run`] is the entry point, and runs these stages from top to bottom. A plan is the task that
 //! the request selects. It is *ordered* if the request has [`Mode::Execute`] and the facts raise no
 //! objection. Without that mode, a run changes nothing, and reports the commands for each host.
+//!
+//! # Rules of the stages
+//!
+//! - Each round of probing returns its own type, which holds the result of the round before.
+//! - A run has one problem, and at most one cause. Their matches have no wildcard arms, so a new
+//!   one does not compile without its advice.
+//! - The plan and the execution share one list of stages. Each printed command for this host passes
+//!   the vetoes that it would meet when it runs.
+//! - Each stage of the execution returns what it did. Words such as "stopped" and "verified" have
+//!   no other source.
+//!
+//! Five properties, which `tests/README.md` describes, check the pure stages on generated facts.
 
 use etcdr_platform::agent_config;
 use etcdr_repository::ReadMemory;

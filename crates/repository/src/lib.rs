@@ -32,11 +32,28 @@
 //! - [`claims`] has the locks that assign a scheduled run to one agent, and the recipient lists
 //!   that agents publish. [`reports`] stores audit and drill reports, and `recovery` stores the
 //!   records through which supervisors agree on a new cluster. `segments` is the change archive.
+//!   `precedence` decides which of two overlapping segments counts, and `ballot` and `voting`
+//!   choose a segment's contents on a storage backend without conditional writes.
+//! - [`lineages`] groups snapshots and timelines into lineages, finds their ends, and decides which
+//!   raise an alarm. It is here because resolving `latest` needs it.
 //! - [`keys`] (age) handles encryption, and [`sign`] (minisign) handles signatures. [`unpack`]
 //!   opens external snapshot files.
 //!
 //! Invariants:
 //!
+//! - A write is complete only after it has been read back. Votes are verified by their readers
+//!   instead. A deletion counts only if the storage backend confirmed it for that object. All
+//!   writes of small objects, and every "not found", go through `store::objects`.
+//! - Every request has a timeout. `store::retry` retries for a bounded time, and converts library
+//!   panics into errors. One table, `error::fault`, classifies the error codes of storage backends.
+//! - Only object_store parses the objects of a listing. `store::listing_page` first rejects a page
+//!   that is not a listing, or is truncated without a token. `store::batch_request` rejects a batch
+//!   response that omits an object.
+//! - Requests for many objects go through `Repository::overlap`, which limits their number and
+//!   size, and backs off when throttled. A write whose order matters waits for a `Turn`.
+//! - A deletion from a signed cluster is logged only with the signing key. Only an operator signs a
+//!   page afterward.
+//! - Re-encrypted copies of one save count as one snapshot (`inventory::reencrypted`).
 //! - Manifests, lock records, reports and deletion log pages are created with conditional writes
 //!   and never modified. Writers therefore need neither mutual exclusion nor synchronized clocks.
 //! - All stored data is untrusted. Sizes and checksums are verified before anything is parsed, the
@@ -49,6 +66,16 @@
 //!   An unreadable manifest is assumed to reference any snapshot data.
 //! - Only this crate uses object_store, zstd, age and minisign. It handles object keys, manifests
 //!   and bytes, and leaves the contents of an etcd database to the restore engine.
+//!
+//! Memory budgets:
+//!
+//! | Part | Budget |
+//! |---|---|
+//! | Download | 48 MiB per snapshot, or 28 MiB in an agent, and 20 MiB for the connections |
+//! | A later pass over the cached download | 24 MiB |
+//! | Upload | Three parts of 5 MiB, or up to eight on a fast link. Larger parts above 39 GiB |
+//! | Segments read ahead, for a restore | 20 MiB, or 80 MiB if the base has at most 1 GiB |
+//! | Segments read ahead, for `diff` | 20 MiB, or 60 MiB if one exceeds 10 MiB |
 //!
 //! Start with [`Repository`] and its methods in `publish.rs`.
 //!

@@ -3,7 +3,8 @@
 //! - [`diff`] compares two recovery points, for `etcdr diff` and the previews of restores.
 //! - [`revert`] lists recent changes, and reads the versions that `etcdr-revert` undoes through the
 //!   API server.
-//! - [`undelete`] writes deleted keys back into etcd.
+//! - [`undelete`] writes deleted keys back into etcd. The command saves a receipt before the first
+//!   write and adds the results afterward, so that the operation can be undone.
 
 pub mod diff;
 mod error;

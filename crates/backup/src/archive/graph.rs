@@ -15,6 +15,10 @@
 //! - The ends: `timeline_end` for one timeline, `ends` for the breaks between lineages, and `forks`
 //!   for spooled changes that conflict with their timeline.
 //! - The objects that all retained plans need: `retained`.
+//!
+//! `audit`, `prune`, `snapshot list` and `status` already hold the manifests, so they find breaks
+//! with [`etcdr_repository::lineages`] directly, as `ends` does. A question about a timeline lists
+//! only the segments that it needs. An operation that must visit all of them does so in passes.
 
 use etcdr_setup::backup_cache::UncachedObjects;
 

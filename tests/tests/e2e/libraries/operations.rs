@@ -1,4 +1,4 @@
-//! Tests the `operations` crate directly, without the command line.
+//! Tests the operations directly, without the command line.
 //!
 //! Snapshots are saved from a running etcd or imported from a file that etcd wrote. They are then
 //! verified, audited, inspected, exported, restored and pruned. The repository is in memory or in a
