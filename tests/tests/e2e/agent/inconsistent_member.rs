@@ -44,7 +44,7 @@ fn inconsistent_member_is_reported_in_log_manifest_metrics_and_status() {
     }
 
     let page = agent.http_get("/").1;
-    assert!(page.contains(wording("page.hash-mismatch")), "{page}");
+    assert!(page.contains(&format!("{}</span>", wording("page.hash-mismatch"))), "{page}");
     assert!(page.contains(&wording_with("status.hash-mismatch", &[&"m2"])), "{page}");
 
     let status = agent.http_get("/status.json").1;

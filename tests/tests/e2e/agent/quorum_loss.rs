@@ -143,10 +143,7 @@ fn agent_saves_from_another_member_while_its_own_is_down() {
     let status = agent.status();
     assert_eq!(warning_codes(&status, true), ["member.own_down"], "one cause, one item: {status}");
     assert_eq!(status["health"]["state"], "etcd_down", "{status}");
-    assert!(
-        agent.http_get("/").1.contains(wording("page.title-etcd-down")),
-        "{}",
-        agent.http_get("/").1
-    );
+    let page = agent.http_get("/").1;
+    assert!(page.contains(&format!("<title>{} ·", wording("page.title-etcd-down"))), "{page}");
     backup.run(&["status", "--agent", &socket]).assert_code(1);
 }

@@ -96,7 +96,9 @@ fn agent_copies_after_each_save_and_replica_outage_does_not_block_saves() {
         || agent.http_get("/metrics").1,
     );
     assert_eq!(replica_metric(&agent, "etcdr_copy_within_seconds"), Some(5.0));
-    assert!(agent.http_get("/").1.contains(wording("page.copies-heading")));
+    assert!(
+        agent.http_get("/").1.contains(&format!("<h2>{}</h2>", wording("page.copies-heading")))
+    );
 
     fixture.s3.stop();
     let count_before = fixture.backup.snapshot_ids().len();

@@ -26,6 +26,7 @@ struct CrateDependencies {
 
 /// Returns the dependencies and the source files of each workspace crate.
 fn workspace_members() -> Vec<(CrateDependencies, Vec<(String, String)>)> {
+    let root = metadata().workspace_root;
     let packages = metadata().packages.into_iter();
     let members = packages.filter(|package| package.name != FEATURES_CRATE).map(|package| {
         let dependency_names = |kind| {
@@ -36,8 +37,14 @@ fn workspace_members() -> Vec<(CrateDependencies, Vec<(String, String)>)> {
                 .map(|dependency| dependency.rename.as_ref().unwrap_or(&dependency.name));
             code_names.map(|name| name.replace('-', "_")).collect()
         };
-        let dir = package.manifest_path.parent().and_then(|dir| dir.file_name());
-        let sources = dir.map(|dir| read_files(dir, ".rs")).unwrap_or_default();
+        let dir = package.manifest_path.parent().unwrap().strip_prefix(&root).unwrap();
+        let mut sources = read_files(dir.as_str(), ".rs");
+        if dir == "tests" {
+            // The other directories are crates of their own.
+            sources.retain(|(path, _)| {
+                path.starts_with("tests/src/") || path.starts_with("tests/tests/")
+            });
+        }
         let member = CrateDependencies {
             name: package.name.to_string(),
             normal: dependency_names(DependencyKind::Normal),
@@ -48,14 +55,15 @@ fn workspace_members() -> Vec<(CrateDependencies, Vec<(String, String)>)> {
     members.collect()
 }
 
-/// Adds the modules that a crate's tests include from another crate with `#[path]`, because the
+/// Adds the fuzz targets that a crate's tests include with `#[path]`, because the
 /// dependencies of those modules count as used.
 fn with_included_modules(mut sources: Vec<(String, String)>) -> Vec<(String, String)> {
     let dirs: BTreeSet<_> = sources
         .iter()
         .flat_map(|(_, text)| text.split("#[path = \"../../../").skip(1))
         .filter_map(|rest| rest.split('"').next()?.rsplit_once('/'))
-        .map(|(dir, _)| dir.to_owned())
+        .map(|(dir, _)| dir.trim_start_matches("../").to_owned())
+        .filter(|dir| dir.starts_with("tests/fuzz"))
         .collect();
     sources.extend(dirs.iter().flat_map(|dir| read_files(dir, ".rs")));
     sources

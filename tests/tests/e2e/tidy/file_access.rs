@@ -122,7 +122,9 @@ fn only_durable_syncs_files() {
 #[test]
 fn tests_remove_directories_with_remove_tree() {
     let mut sources = read_files("tests", ".rs");
-    sources.retain(|(path, _)| !path.starts_with("tests/src/bin/"));
+    sources.retain(|(path, _)| {
+        !path.starts_with("tests/src/bin/") && !path.starts_with("tests/runner/")
+    });
     let findings = |path: &str, text: &str| name_findings(path, text, &["remove_dir_all"]);
     assert_no_findings(apply_rule(sources, findings));
 }
