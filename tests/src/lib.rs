@@ -7,6 +7,7 @@
 //! values never come from the code under test. If etcd is missing, the tests fail rather than skip.
 
 pub mod aged;
+pub mod api_server;
 pub mod backup;
 pub mod certs;
 pub mod clock;

@@ -8,15 +8,15 @@ mod encryption;
 mod failures;
 mod mistakes;
 
-use std::path::{Path, PathBuf};
-use std::{env, fs};
+use std::env;
+use std::path::Path;
 
-use etcdr_tests::backup::{BackupFixture, assert_matches_schema, etcdr_binary};
-use etcdr_tests::certs::Certs;
-use etcdr_tests::etcd::{Cluster, ClusterSettings, free_port};
+use etcdr_tests::api_server::ApiServer;
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
+use etcdr_tests::etcd::{Cluster, ClusterSettings};
 use etcdr_tests::fleet::{Agent, wait_until};
 use etcdr_tests::process::{BackgroundProcess, CommandOutput, command, run_long_job, run_to_exit};
-use etcdr_tests::{kube_packages, versions};
+use etcdr_tests::versions;
 use serde_json::{Value, json};
 
 use crate::stream::{archiving_agent, durable_revision, wait_for_archive};
@@ -41,9 +41,7 @@ struct Kubernetes {
     agents: Vec<Agent>,
     cluster: Cluster,
     backup: BackupFixture,
-    certs: Certs,
-    bin: PathBuf,
-    port: u16,
+    server: ApiServer,
 }
 
 impl Kubernetes {
@@ -55,60 +53,38 @@ impl Kubernetes {
     }
 
     fn without_api_server(etcd_flags: &[&str]) -> Option<Self> {
-        let bin = kube_packages::find_directory("kube-apiserver")?;
+        let server = ApiServer::find()?;
         let backup = BackupFixture::new();
         let server_args = etcd_flags.iter().map(|flag| (*flag).to_owned()).collect();
         let settings = ClusterSettings { server_args, ..ClusterSettings::default() };
         let cluster =
             Cluster::with_settings(versions::newest(), 1, &backup.dir().join("live"), settings);
-        let certs = Certs::new();
         let (processes, agents) = (Vec::new(), Vec::new());
-        Some(Self { processes, agents, cluster, backup, certs, bin, port: free_port() })
+        Some(Self { processes, agents, cluster, backup, server })
     }
 
     fn start_api_server(&mut self, flags: &[&str]) {
-        let server = format!("https://127.0.0.1:{}", self.port);
-        let context = |name| {
-            let context = json!({"cluster": "a", "user": name, "namespace": "shop"});
-            json!({"name": name, "context": context})
-        };
-        let cluster = json!({"server": server, "certificate-authority": self.certs.ca});
-        let user = |name| json!({"name": name, "user": {"token": name}});
-        let config = json!({
-            "apiVersion": "v1", "kind": "Config", "current-context": "admin",
-            "clusters": [{"name": "a", "cluster": cluster}],
-            "contexts": [context("admin"), context("viewer")],
-            "users": [user("admin"), user("viewer")],
-        });
-        fs::create_dir_all(self.backup.path(".kube")).unwrap();
-        fs::write(self.backup.path(".kube/config"), config.to_string()).unwrap();
-        let tokens = self.backup.path("tokens.csv");
-        fs::write(&tokens, "admin,admin,1,system:masters\nviewer,viewer,2\n").unwrap();
-
-        let [cert, key] = [&self.certs.server.cert, &self.certs.server.key].map(|it| it.display());
-        let line = format!(
-            "--etcd-servers={} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 \
-             --secure-port={} \
-             --endpoint-reconciler-type=none --tls-cert-file={cert} --tls-private-key-file={key} \
-             --service-account-key-file={cert} --service-account-signing-key-file={key} \
-             --service-account-issuer=https://issuer.invalid \
-             --service-cluster-ip-range=10.96.0.0/16 \
-             --token-auth-file={tokens} --authorization-mode=RBAC \
-             --disable-admission-plugins=ServiceAccount,StorageObjectInUseProtection",
-            self.cluster.endpoint(),
-            self.port
-        );
-        let args = [&line.split(' ').collect::<Vec<_>>(), flags].concat();
-        self.spawn(&self.bin.join("kube-apiserver"), &args);
+        let args = self.server.prepare(&self.backup, self.cluster.endpoint());
+        let args = [&args.iter().map(String::as_str).collect::<Vec<_>>(), flags].concat();
+        self.spawn(&self.server.bin.join("kube-apiserver"), &args);
         self.wait_for("kubectl get --raw /readyz && kubectl get namespace kube-system");
         self.sh("kubectl create namespace shop");
+    }
+
+    /// Starts an API server that can read `resource` only through `provider`.
+    fn start_encrypting_api_server(&mut self, resource: &str, provider: &Value) {
+        let config = json!({"apiVersion": "apiserver.config.k8s.io/v1",
+            "kind": "EncryptionConfiguration",
+            "resources": [{"resources": [resource], "providers": [provider]}]});
+        std::fs::write(self.backup.path("encryption.json"), config.to_string()).unwrap();
+        self.start_api_server(&["--encryption-provider-config=encryption.json"]);
     }
 
     fn start_controllers(&mut self, controllers: &str) {
         let config = format!("--kubeconfig={}", self.backup.path(".kube/config"));
         let controllers = format!("--controllers={controllers}");
         let args = [&*config, &controllers, "--leader-elect=false", "--secure-port=0"];
-        self.spawn(&self.bin.join("kube-controller-manager"), &args);
+        self.spawn(&self.server.bin.join("kube-controller-manager"), &args);
     }
 
     /// Builds and starts a program of `tests/controllers`.
@@ -139,12 +115,7 @@ impl Kubernetes {
     }
 
     fn try_sh(&self, script: &str) -> CommandOutput {
-        let tools = [self.bin.clone(), etcdr_binary().parent().unwrap().to_owned()];
-        let path = env::var_os("PATH").unwrap();
-        let path = env::join_paths(tools.into_iter().chain(env::split_paths(&path))).unwrap();
-        let mut shell =
-            self.backup.command_of(Path::new("bash"), &["-eo", "pipefail", "-c", script]);
-        run_to_exit(shell.env("PATH", path), &[])
+        run_to_exit(&mut self.server.shell(&self.backup, script), &[])
     }
 
     #[track_caller]

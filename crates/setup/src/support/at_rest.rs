@@ -11,21 +11,20 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
-use aws_lc_rs::{aead, cipher, constant_time};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use etcdr_restore_engine::kubernetes::{
     ENCRYPTED_PREFIX, Encoding, KMS_PROVIDERS, LOCAL_PROVIDERS, Object, ObjectKey, ObjectKind,
     encoding,
 };
-use poly1305::Poly1305;
-use poly1305::universal_hash::KeyInit as _;
-use salsa20::XSalsa20;
-use salsa20::cipher::{KeyIvInit as _, StreamCipher as _};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::go_yaml;
+
+mod ciphers;
+
+use ciphers::{AESCBC, AESGCM, Cipher, SECRETBOX};
 
 /// The maximum size of an `EncryptionConfiguration` file.
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
@@ -130,6 +129,31 @@ impl EncryptionConfig {
         most_certain(value, plaintexts).unwrap_or(Cow::Borrowed(value))
     }
 
+    /// Returns `plaintext` as it must be stored in place of `stored`: encrypted with the same key,
+    /// if that was encrypted. Returns `None` unless this configuration is known to have that key.
+    #[must_use]
+    pub fn seal_like(&self, key: &[u8], stored: &[u8], plaintext: Vec<u8>) -> Option<Vec<u8>> {
+        let Some(ciphertext) = stored.strip_prefix(ENCRYPTED_PREFIX) else {
+            return Some(plaintext);
+        };
+
+        let providers = self.resources.iter().flat_map(|rule| &rule.providers);
+        for (provider, keys, cipher) in providers.filter_map(EncryptionProvider::local_keys) {
+            for NamedEncryptionKey { name, secret } in &keys.keys {
+                let prefix = format!("{provider}:v1:{name}:");
+                if let Some(ciphertext) = ciphertext.strip_prefix(prefix.as_bytes())
+                    && let Ok(secret) = STANDARD.decode(secret.trim())
+                    && let Some(opened) = (cipher.decrypt)(&secret, ciphertext, key)
+                    && !is_key_in_doubt(stored, &opened)
+                {
+                    let sealed = (cipher.encrypt)(&secret, &plaintext, key)?;
+                    return Some([ENCRYPTED_PREFIX, prefix.as_bytes(), &sealed].concat());
+                }
+            }
+        }
+        None
+    }
+
     /// Checks whether an API server with this configuration has the key of a value.
     pub fn check_key(&self, key: &[u8], value: &[u8]) -> KeyCheck {
         match self.open(key, value) {
@@ -197,26 +221,24 @@ impl EncryptionProvider {
 
     /// Returns what each of this provider's keys decrypts a value to, unless it is a wrong key.
     fn decrypt(&self, etcd_key: &[u8], ciphertext: &[u8]) -> Vec<Vec<u8>> {
-        let Some((provider, keys, decrypt)) = self.local_keys() else { return Vec::new() };
+        let Some((provider, keys, cipher)) = self.local_keys() else { return Vec::new() };
         let plaintexts = keys.keys.iter().filter_map(|NamedEncryptionKey { name, secret }| {
             let ciphertext =
                 ciphertext.strip_prefix(format!("{provider}:v1:{name}:").as_bytes())?;
-            decrypt(&STANDARD.decode(secret.trim()).ok()?, ciphertext, etcd_key)
+            (cipher.decrypt)(&STANDARD.decode(secret.trim()).ok()?, ciphertext, etcd_key)
         });
         plaintexts.collect()
     }
 
-    fn local_keys(&self) -> Option<(&'static str, &EncryptionKeyList, Decrypt)> {
+    fn local_keys(&self) -> Option<(&'static str, &EncryptionKeyList, Cipher)> {
         match self {
-            Self { aescbc: Some(keys), .. } => Some(("aescbc", keys, decrypt_aescbc)),
-            Self { aesgcm: Some(keys), .. } => Some(("aesgcm", keys, decrypt_aesgcm)),
-            Self { secretbox: Some(keys), .. } => Some(("secretbox", keys, decrypt_secretbox)),
+            Self { aescbc: Some(keys), .. } => Some(("aescbc", keys, AESCBC)),
+            Self { aesgcm: Some(keys), .. } => Some(("aesgcm", keys, AESGCM)),
+            Self { secretbox: Some(keys), .. } => Some(("secretbox", keys, SECRETBOX)),
             _ => None,
         }
     }
 }
-
-type Decrypt = fn(secret: &[u8], ciphertext: &[u8], etcd_key: &[u8]) -> Option<Vec<u8>>;
 
 /// Returns `true` if `plaintext` may be the result of a wrong key as well as an unknown encoding.
 ///
@@ -248,56 +270,14 @@ fn has_unknown_provider(value: &[u8]) -> bool {
     !known.any(|provider| ciphertext.starts_with(provider.as_bytes()))
 }
 
-/// Decrypts an `aescbc` value: an IV, followed by blocks with PKCS #7 padding.
-fn decrypt_aescbc(secret: &[u8], ciphertext: &[u8], _etcd_key: &[u8]) -> Option<Vec<u8>> {
-    let algorithm = match secret.len() {
-        16 => &cipher::AES_128,
-        24 => &cipher::AES_192,
-        _ => &cipher::AES_256,
-    };
-    let key = cipher::UnboundCipherKey::new(algorithm, secret).ok()?;
-    let key = cipher::PaddedBlockDecryptingKey::cbc_pkcs7(key).ok()?;
-
-    let (iv, blocks) =
-        ciphertext.split_first_chunk::<16>().filter(|(_, blocks)| !blocks.is_empty())?;
-    let iv = cipher::DecryptionContext::Iv128(iv.into());
-    Some(key.decrypt(&mut blocks.to_vec(), iv).ok()?.to_vec())
-}
-
-/// Decrypts an `aesgcm` value: a nonce, the ciphertext, and a tag that also authenticates the etcd
-/// key.
-fn decrypt_aesgcm(secret: &[u8], ciphertext: &[u8], etcd_key: &[u8]) -> Option<Vec<u8>> {
-    let algorithm = match secret.len() {
-        16 => &aead::AES_128_GCM,
-        24 => &aead::AES_192_GCM,
-        _ => &aead::AES_256_GCM,
-    };
-    let key = aead::LessSafeKey::new(aead::UnboundKey::new(algorithm, secret).ok()?);
-
-    let (nonce, rest) = ciphertext.split_first_chunk()?;
-    let nonce = aead::Nonce::assume_unique_for_key(*nonce);
-    Some(key.open_in_place(nonce, aead::Aad::from(etcd_key), &mut rest.to_vec()).ok()?.to_vec())
-}
-
-/// Decrypts a `secretbox` value: a nonce, a tag and the ciphertext.
-fn decrypt_secretbox(secret: &[u8], ciphertext: &[u8], _etcd_key: &[u8]) -> Option<Vec<u8>> {
-    let (nonce, rest) = ciphertext.split_at_checked(24)?;
-    let (tag, encrypted) = rest.split_at_checked(16)?;
-    let mut cipher = XSalsa20::new_from_slices(secret, nonce).ok()?;
-
-    // The first 32 bytes of the keystream are the key for the tag.
-    let mut tag_key = [0; 32];
-    cipher.apply_keystream(&mut tag_key);
-    let expected = Poly1305::new(&tag_key.into()).compute_unpadded(encrypted);
-    constant_time::verify_slices_are_equal(tag, &expected).ok()?;
-
-    let mut plaintext = encrypted.to_vec();
-    cipher.apply_keystream(&mut plaintext);
-    Some(plaintext)
-}
-
 #[cfg(test)]
 mod tests {
+    use aws_lc_rs::{aead, cipher};
+    use poly1305::Poly1305;
+    use poly1305::universal_hash::KeyInit as _;
+    use salsa20::XSalsa20;
+    use salsa20::cipher::{KeyIvInit as _, StreamCipher as _};
+
     use super::*;
 
     #[test]
@@ -376,6 +356,20 @@ mod tests {
             }
         };
         [format!("k8s:enc:{provider}:v1:a:").into_bytes(), header, data].concat()
+    }
+
+    #[test]
+    fn new_content_is_sealed_only_with_the_key_of_the_old() {
+        for name in ["aescbc", "aesgcm", "secretbox"] {
+            let stored = encrypt(name, 1, b"{}");
+            let [wrong, right] = [WRONG, RIGHT].map(|secret| provider(name, secret));
+            let both = config(&format!("{wrong}, {right}"));
+            let seal = || both.seal_like(KEY, &stored, br#"{"a":1}"#.to_vec()).unwrap();
+
+            assert_eq!(config(&right).open(KEY, &seal()).as_deref(), Some(&br#"{"a":1}"#[..]));
+            assert!(seal().starts_with(ENCRYPTED_PREFIX) && seal() != seal(), "{name}");
+            assert_eq!(config(&wrong).seal_like(KEY, &stored, b"{}".to_vec()), None, "{name}");
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use etcdr_node::{Client, Error};
-use etcdr_restore_engine::kubernetes::{Object, ObjectKey, UnknownFields};
+use etcdr_restore_engine::kubernetes::{ObjectKey, UnknownFields};
 use etcdr_schemas::report::undelete::{Reason, ReasonCode};
 use etcdr_setup::support::at_rest::EncryptionConfig;
 use serde_json::Value;
@@ -44,10 +44,10 @@ impl Plan {
             let (key, value) = (&write.object.key, &write.object.value);
             let (corrected, text) = if let Some(live) = live.get(key) {
                 let text = "forced: it keeps the live status, and gets the next generation";
-                (with_live_status(key, value, live), text)
+                (with_live_status(key, value, live, encryption), text)
             } else if write.replaces.is_none() && has_finalized_status(key, value, encryption) {
                 let text = "it comes back without its status, because its finalizers have run";
-                (without_status(key, value), text)
+                (without_status(key, value, encryption), text)
             } else {
                 continue;
             };
@@ -56,8 +56,8 @@ impl Plan {
             if let Some(corrected) = corrected {
                 write.object.value = corrected;
             } else {
-                let text = "it comes back with its old status, because it is encrypted or has \
-                            unknown fields; restart its controller";
+                let text = "it comes back with its old status, because it cannot be decrypted or \
+                            has unknown fields; restart its controller";
                 reason = Reason::warning(ReasonCode::HasStatus, text);
             }
             self.verdicts[write.verdict_index].reasons.push(reason);
@@ -80,20 +80,25 @@ fn has_finalized_status(key: &[u8], value: &[u8], encryption: &EncryptionConfig)
     object.json["status"].is_object() && names.any(|name| !BUILT_IN_FINALIZERS.contains(&name))
 }
 
-/// Decodes an object, unless writing it as plain JSON would expose it or lose a field.
-fn editable(key: &[u8], value: &[u8]) -> Option<Value> {
-    let object = Object::plain(key, value).decode(UnknownFields::Omitted)?;
+/// Decodes an object, unless writing it as JSON would lose a field.
+fn editable(key: &[u8], value: &[u8], encryption: &EncryptionConfig) -> Option<Value> {
+    let object = encryption.object(key, value).decode(UnknownFields::Omitted)?;
     (object.unknown_fields.is_empty() && !object.is_unknown_kind).then_some(object.json)
 }
 
-fn without_status(key: &[u8], value: &[u8]) -> Option<Bytes> {
-    let mut object = editable(key, value)?;
+fn without_status(key: &[u8], value: &[u8], encryption: &EncryptionConfig) -> Option<Bytes> {
+    let mut object = editable(key, value, encryption)?;
     object.as_object_mut()?.remove("status");
-    Some(object.to_string().into())
+    Some(encryption.seal_like(key, value, object.to_string().into())?.into())
 }
 
-fn with_live_status(key: &[u8], value: &[u8], live: &[u8]) -> Option<Bytes> {
-    let (mut object, live) = (editable(key, value)?, editable(key, live)?);
+fn with_live_status(
+    key: &[u8],
+    value: &[u8],
+    live: &[u8],
+    encryption: &EncryptionConfig,
+) -> Option<Bytes> {
+    let (mut object, live) = (editable(key, value, encryption)?, editable(key, live, encryption)?);
     let fields = object.as_object_mut()?;
     match live.get("status") {
         Some(status) => fields.insert("status".to_owned(), status.clone()),
@@ -103,7 +108,7 @@ fn with_live_status(key: &[u8], value: &[u8], live: &[u8]) -> Option<Bytes> {
         let metadata = fields.get_mut("metadata")?.as_object_mut()?;
         metadata.insert("generation".to_owned(), generation.saturating_add(1).into());
     }
-    Some(object.to_string().into())
+    Some(encryption.seal_like(key, value, object.to_string().into())?.into())
 }
 
 #[cfg(test)]
@@ -140,12 +145,13 @@ mod tests {
             json!({"metadata": metadata, "spec": spec, "status": status})
         };
         let [old, live] = [object(1, "good", 1), object(4, "bad", 2)].map(|it| it.to_string());
-        let merged = with_live_status(KEY, old.as_bytes(), live.as_bytes()).unwrap();
+        let no_keys = &EncryptionConfig::default();
+        let merged = with_live_status(KEY, old.as_bytes(), live.as_bytes(), no_keys).unwrap();
         assert_eq!(serde_json::from_slice::<Value>(&merged).unwrap(), object(5, "good", 2));
 
         let encrypted = [ENCRYPTED_PREFIX, b"aescbc:v1:key1:", old.as_bytes()].concat();
-        assert_eq!(with_live_status(KEY, &encrypted, live.as_bytes()), None);
-        assert_eq!(with_live_status(KEY, old.as_bytes(), &encrypted), None);
-        assert_eq!(without_status(KEY, &encrypted), None);
+        assert_eq!(with_live_status(KEY, &encrypted, live.as_bytes(), no_keys), None);
+        assert_eq!(with_live_status(KEY, old.as_bytes(), &encrypted, no_keys), None);
+        assert_eq!(without_status(KEY, &encrypted, no_keys), None);
     }
 }

@@ -1,7 +1,5 @@
 //! A changed Secret is taken back although it is encrypted at rest.
 
-use std::fs;
-
 use etcdr_tests::skip;
 use serde_json::{Value, json};
 
@@ -9,11 +7,7 @@ use super::{Kubernetes, next_command, outcomes};
 
 /// Changes a Secret that `provider` encrypts, and returns the preview of the printed command.
 fn change_secret(kubernetes: &mut Kubernetes, provider: &Value) -> Value {
-    let config = json!({"apiVersion": "apiserver.config.k8s.io/v1",
-        "kind": "EncryptionConfiguration",
-        "resources": [{"resources": ["secrets"], "providers": [provider]}]});
-    fs::write(kubernetes.backup.path("encryption.json"), config.to_string()).unwrap();
-    kubernetes.start_api_server(&["--encryption-provider-config=encryption.json"]);
+    kubernetes.start_encrypting_api_server("secrets", provider);
     kubernetes.sh("kubectl create secret generic db --from-literal password=good");
     kubernetes.start_agent();
     kubernetes.sh("kubectl patch secret/db -p 'stringData: {password: bad}'");
