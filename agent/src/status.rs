@@ -27,7 +27,6 @@ mod restorable;
 mod state;
 mod upkeep;
 
-use health::health;
 pub(crate) use health::summarize_data_loss;
 pub use upkeep::KnownUpkeep;
 

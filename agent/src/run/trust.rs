@@ -10,7 +10,7 @@ use etcdr_repository::{
     Error as RepositoryError, Listing, RecentSnapshots, Repository, StoreFault,
 };
 use etcdr_schemas::repository::AgentRecipients;
-use etcdr_schemas::{Notice, NoticeKind, SnapshotId};
+use etcdr_schemas::{NoticeKind, SnapshotId};
 use etcdr_setup::settings::Settings;
 use etcdr_setup::trust::memory::changes::MissingChanges;
 use etcdr_setup::trust::memory::{Fault, Memory, Missing};

@@ -10,8 +10,7 @@ use etcdr_agent::status::AgentStatus;
 use etcdr_backup::archive::ArchiveProgress;
 use etcdr_schemas::manifest::Alarm;
 use etcdr_schemas::report::{
-    CertificateStatus, HealthLevel as Level, HealthState as State, Level as Depth, StatusReport,
-    VerifyVerdict,
+    CertificateStatus, HealthLevel as Level, HealthState as State, Level as Depth, VerifyVerdict,
 };
 use etcdr_schemas::{ClusterId, NoticeKind, Quorum, Revision, Subcommand, message};
 use etcdr_setup::key_pairs::{KeyFault, KeyPair};

@@ -12,7 +12,7 @@ use etcdr_schemas::config::Config;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::report::{Checked, ConfigCheck};
 use etcdr_schemas::repository::{FORMAT, RepositoryInfo};
-use etcdr_schemas::{ExitCode, Message, NoticeKind, message};
+use etcdr_schemas::{ExitCode, NoticeKind, message};
 use etcdr_setup::Error as SetupError;
 use etcdr_setup::settings::{Settings, ignored_key_notes};
 use etcdr_setup::support::peer_addresses::{Overlap, PeerAddresses};
