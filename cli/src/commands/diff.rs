@@ -4,6 +4,7 @@ use chrono::{DateTime, Utc};
 use etcdr_backup::get::Check;
 use etcdr_backup::lookup::Reference;
 use etcdr_backup::lookup::keyspace::Keyspace;
+use etcdr_repository::ReadMemory;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::Selection;
 use etcdr_schemas::report::DiffReport;
@@ -110,6 +111,12 @@ impl Args {
     async fn list_recent(&self, global: &Global, flags: &ObjectFlags) -> Result<ExitCode> {
         let started = tokio::time::Instant::now();
         let mut rules = self.encryption.rules(flags, self.all_kinds)?;
+        // The search needs many of the listings and headers that finding `now` has read.
+        let memory = ReadMemory::default();
+        let mut global = global.clone();
+        *global.settings = global.settings.remembering(&memory);
+        let global = &global;
+
         let lookup = RecoveryPointLookup::new(global, self.point);
         let now = Reference::Name(SnapshotName::now());
         lookup.require_repository(&now)?;

@@ -6,7 +6,7 @@ use etcdr_backup::lookup::Reference;
 use etcdr_backup::lookup::keyspace::{self, Keyspace};
 use etcdr_platform::LocalControlPlane;
 use etcdr_schemas::{Notice, NoticeKind};
-use etcdr_undo::diff::{Detail, DiffRules, UndecryptedValues, stale_archive_warning};
+use etcdr_undo::diff::{Detail, DiffRules, UndecryptedValues, stale_backups_warning};
 use etcdr_undo::revert::Commands;
 
 use super::objects::{self, ObjectFlags};
@@ -134,7 +134,7 @@ pub(super) fn report_doubts(
     if let Some(position) = to.position
         && (to_name == "now" || to_name.starts_with("now@"))
     {
-        notices.extend(stale_archive_warning(position, context::now()));
+        notices.extend(stale_backups_warning(position, context::now()));
     }
     output::print_notices(&notices, global.quiet);
     notices

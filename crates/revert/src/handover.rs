@@ -15,7 +15,7 @@ type FieldSet = BTreeSet<Vec<String>>;
 
 /// Returns `true` if a revert has left its own entry in the object.
 #[must_use]
-pub fn is_pending(object: &Value) -> bool {
+pub fn has_pending_handover(object: &Value) -> bool {
     managed_fields(object).iter().any(|entry| manager_of(entry) == FIELD_MANAGER)
 }
 

@@ -43,7 +43,7 @@ mod writers;
 
 pub use api::{Api, Kubeconfig};
 pub use error::Error;
-pub use handover::is_pending as has_pending_handover;
+pub use handover::has_pending_handover;
 pub use history::{History, Version};
 pub use object_id::{HelmRecord, ObjectId};
 pub use owners::{UNKNOWN_MANAGER, main_manager};

@@ -294,7 +294,7 @@ impl Step {
 
         self.conflicts =
             BTreeSet::from_iter([earlier.clone(), conflicts].concat()).into_iter().collect();
-        self.needs_handover = live.is_some_and(handover::is_pending);
+        self.needs_handover = live.is_some_and(handover::has_pending_handover);
         self.views = match (&write, live) {
             (Some(Write::Replace(target)), Some(live)) => Some([view(live), view(target)]),
             _ => None,
@@ -373,7 +373,7 @@ impl Step {
         let answer = self.send(api, mode).await?;
         if let Some(answer) = &answer {
             self.outcome = RevertOutcome::Written;
-            self.needs_handover = handover::is_pending(answer);
+            self.needs_handover = handover::has_pending_handover(answer);
             if let Some(manager) = self.undone_in(answer) {
                 self.end(RevertOutcome::Undone, format!("{manager} has put the change back"));
             }
@@ -396,7 +396,7 @@ impl Step {
                 None => self.read(api).await?,
             };
             let live = match live {
-                Ok(Some(live)) if handover::is_pending(&live) => live,
+                Ok(Some(live)) if handover::has_pending_handover(&live) => live,
                 Ok(_) => return Ok(()),
                 Err(reason) => {
                     cause = reason;

@@ -47,7 +47,7 @@ const MAX_KEPT_BYTES: usize = 8 << 20;
 /// The same limit in the second and last pass, for the listed objects whose values did not fit.
 pub(crate) const MAX_REREAD_BYTES: usize = 256 << 20;
 /// Agents upload at least every minute, and warn after two.
-pub(crate) const MAX_ARCHIVE_DELAY: TimeDelta = TimeDelta::minutes(5);
+const MAX_ARCHIVE_DELAY: TimeDelta = TimeDelta::minutes(5);
 /// The maximum number of listed objects in a diff, and in a preview.
 const MAX_LISTED_OBJECTS: usize = 10_000;
 const MAX_PREVIEWED_OBJECTS: usize = 1_000;
@@ -132,11 +132,18 @@ pub async fn compare(
     .await?
 }
 
-/// Returns a warning if `newest` is the end of a change archive that has fallen behind.
+/// Returns a warning if `newest`, the last recovery point, is older than the archive should be.
 #[must_use]
-pub fn stale_archive_warning(newest: KeysPosition, now: DateTime<Utc>) -> Option<Notice> {
-    if !newest.is_archived || now - newest.until <= MAX_ARCHIVE_DELAY {
+pub fn stale_backups_warning(newest: KeysPosition, now: DateTime<Utc>) -> Option<Notice> {
+    if now - newest.until <= MAX_ARCHIVE_DELAY {
         return None;
+    }
+    if !newest.is_archived {
+        return Some(NoticeKind::DiffStale.with(message![
+            "the changes since the last snapshot are not archived. To include them, run ",
+            Subcommand::SnapshotSave,
+            " on an etcd host, and then this command again"
+        ]));
     }
     Some(NoticeKind::DiffStale.with(message![
         format!(
@@ -284,7 +291,7 @@ impl Differences {
     }
 }
 
-fn new_difference(key: &[u8], change: ChangeKind) -> ObjectDifference {
+pub(crate) fn new_difference(key: &[u8], change: ChangeKind) -> ObjectDifference {
     let (kind, namespace, name) = match ObjectKey::parse(key) {
         Some(object) => {
             (object.full_resource(), object.namespace.map(str::to_owned), object.name.to_owned())

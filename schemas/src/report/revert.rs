@@ -147,7 +147,7 @@ pub struct RecentChange {
     pub writer: Option<String>,
     /// What has happened, in words.
     pub summary: String,
-    /// The edited objects with their fields, if the command has a selection.
+    /// The first objects, if the command has a selection. Those that were edited have their fields.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub objects: Vec<ObjectDifference>,
     /// The bash command that previews taking the change back, or that shows it.

@@ -2,7 +2,7 @@
 
 use chrono::{DateTime, Utc};
 use etcdr_schemas::plural::counted;
-use etcdr_schemas::report::{BusyWriter, RecentChangesReport};
+use etcdr_schemas::report::{BusyWriter, ChangeKind, RecentChangesReport};
 use etcdr_schemas::units::format_bytes;
 
 use super::render::{field_lines, name, time_text};
@@ -17,7 +17,12 @@ pub(super) fn report(report: &RecentChangesReport, now: DateTime<Utc>) -> String
         lines.push(words.join("  "));
 
         for object in &change.objects {
-            lines.push(format!("  {}", name(object, change.namespace.is_none())));
+            let effect = match object.change {
+                ChangeKind::Changed => "",
+                ChangeKind::Created => "  created",
+                ChangeKind::Deleted => "  deleted",
+            };
+            lines.push(format!("  {}{effect}", name(object, change.namespace.is_none())));
             let fields = field_lines(&object.fields, object.more_fields);
             lines.extend(fields.iter().map(|line| format!("  {line}")));
         }

@@ -173,6 +173,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn last_applied_manifest_is_shown_only_if_nothing_else_differs() {
+        let field = |path: &str| FieldDifference {
+            path: path.into(),
+            change: ChangeKind::Changed,
+            before: None,
+            after: None,
+            lines: vec![],
+        };
+        let applied = format!("metadata.annotations[{}]", etcdr_revert::LAST_APPLIED);
+        assert_eq!(field_lines(&[field(&applied), field("spec")], 0), ["  spec: changed"]);
+        assert_eq!(field_lines(&[field(&applied)], 0), [format!("  {applied}: changed")]);
+    }
+
+    #[test]
     fn text_is_quoted_if_it_looks_like_another_value() {
         let cases = [
             (json!(3), json!("3"), "3 -> \"3\""),

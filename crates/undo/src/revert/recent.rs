@@ -1,12 +1,11 @@
 //! Lists the recent changes, each with the command that takes it back.
 //!
 //! The search walks back from the newest backup. Each step reads the archived changes since a
-//! snapshot, which provides the versions before them. `writes` attributes each change, and `groups`
-//! joins those of one command. A period that the archive lacks is listed as a whole.
+//! snapshot, which provides the versions before them. `writes` pairs the versions, `judge`
+//! attributes each change, and `groups` joins those of one command. A period that the archive lacks
+//! is listed as a whole.
 
-use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use chrono::{DateTime, TimeDelta, Utc};
@@ -16,22 +15,23 @@ use etcdr_backup::archive::{
 };
 use etcdr_backup::lookup::keyspace::{KeysPosition, Keyspace};
 use etcdr_repository::SnapshotName;
-use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_schemas::report::{RecentChange, RecentChangesReport};
-use etcdr_schemas::{NoticeKind, Revision, SnapshotId, Subcommand, message};
+use etcdr_schemas::{NoticeKind, Revision, SnapshotId, Subcommand};
 use etcdr_setup::settings::Settings;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::commands::Commands;
 use crate::Error;
-use crate::diff::{DiffRules, MAX_ARCHIVE_DELAY, TIME_MARGIN, stale_archive_warning};
+use crate::diff::{DiffRules, TIME_MARGIN, stale_backups_warning};
 
+mod base;
 mod busy;
 mod groups;
+mod judge;
 mod writes;
 
-use writes::{Census, Findings, PreviousVersions};
+use base::Base;
+use writes::{Census, Findings};
 
 /// The number of changes that fill a screen.
 const SCREENFUL: usize = 9;
@@ -137,17 +137,27 @@ impl RecentChangesQuery<'_> {
         }
         let (previous, oldest) = (candidates[0], candidates[candidates.len() - 1]);
         let since = oldest.time() - TIME_MARGIN;
-        let timelines = survey_period(finder.repository, finder.cluster, since, last).await?;
+        let survey = survey_period(finder.repository, finder.cluster, since, last);
+        // If the archive has the end, it most likely reaches back to the oldest candidate.
+        let likely_base = async {
+            if end.position.is_archived { Base::open(finder, oldest).await.ok() } else { None }
+        };
+        let (timelines, likely_base) = tokio::join!(Box::pin(survey), Box::pin(likely_base));
+        let timelines = timelines?;
         let stretches = find_stretches(&timelines);
 
         for (index, stretch) in stretches.iter().enumerate().rev() {
             let has_end = stretch.last >= last && stretch.from <= at + TIME_MARGIN;
             if has_end
-                && let Some(base) = candidates.iter().rev().find(|id| starts(id, stretch, last))
+                && let Some(id) = candidates.iter().rev().find(|id| starts(id, stretch, last))
             {
-                let read = self.read_changes(finder, &timelines, index, *base, end.position);
+                let base = match likely_base.filter(|base| base.id == *id) {
+                    Some(base) => base,
+                    None => Base::open(finder, *id).await?,
+                };
+                let read = self.read_changes(finder, &timelines, index, base, end.position);
                 let findings = Some(Box::pin(read).await?);
-                return Ok(Step { start: Boundary::of_snapshot(*base), findings });
+                return Ok(Step { start: Boundary::of_snapshot(*id), findings });
             }
         }
 
@@ -176,23 +186,18 @@ impl RecentChangesQuery<'_> {
         finder: &Finder<'_>,
         timelines: &[SurveyedTimeline],
         stretch: usize,
-        base: SnapshotId,
+        base: Base,
         end: KeysPosition,
     ) -> Result<Findings, Error> {
-        let keyspace = Keyspace::snapshot(finder, &base).await?;
-        let stops_download = Arc::new(AtomicBool::new(false));
-        let mut download = JoinSet::new();
-        download.spawn(keyspace.clone().download_ahead(Arc::clone(&stops_download)));
-
         let selector = self.rules.selector.clone();
         let query = ChangeQuery {
             selects: Arc::new(move |key| selector.matches(key)),
-            since: base.time() - TIME_MARGIN,
+            since: base.id.time() - TIME_MARGIN,
             to: Some(end.at + TIME_MARGIN),
             encryption: self.rules.encryption.first().cloned().unwrap_or_default(),
             loads_values: true,
         };
-        let revisions = Revision(base.revision().0 + 1)..=end.revision;
+        let revisions = Revision(base.id.revision().0 + 1)..=end.revision;
         let is_inside = |change: &ScannedChange| {
             change.stretch == stretch && revisions.contains(&change.id.revision)
         };
@@ -208,14 +213,7 @@ impl RecentChangesQuery<'_> {
         // Without the keys, the values are listed as not checked.
         drop(self.rules.add_saved_keys(self.settings, &census.undecrypted).await);
 
-        let mut previous = PreviousVersions::default();
-        if !census.needs_base.is_empty() {
-            stops_download.store(true, Ordering::Relaxed);
-            download.join_next().await;
-            previous = read_previous(&keyspace, std::mem::take(&mut census.needs_base)).await?;
-        }
-        drop(download);
-
+        let previous = base.read_versions(std::mem::take(&mut census.needs_base)).await?;
         let mut tracker = census.into_tracker(previous, self.has_selection, self.since);
         if tracker.has_writes_to_attribute() {
             let keys = tracker.tracked_keys();
@@ -227,7 +225,7 @@ impl RecentChangesQuery<'_> {
             })
             .await?;
         }
-        Ok(Findings { damaged: period.damaged, ..tracker.finish() })
+        Ok(Findings { damaged: period.damaged, ..tracker.finish(&self.rules) })
     }
 
     fn describe_period(&self, start: &Boundary, end: &Boundary) -> RecentChange {
@@ -275,14 +273,7 @@ impl RecentChangesQuery<'_> {
                 Some(self.commands.for_selection(Subcommand::Diff, &[], selector, &flags));
         }
 
-        let mut notices = Vec::from_iter(stale_archive_warning(newest, self.now));
-        if !newest.is_archived && self.now - newest.until > MAX_ARCHIVE_DELAY {
-            notices.push(NoticeKind::DiffStale.with(message![
-                "the changes since the last snapshot are not archived. To include them, run ",
-                Subcommand::SnapshotSave,
-                " on an etcd host, and then this command again"
-            ]));
-        }
+        let mut notices = Vec::from_iter(stale_backups_warning(newest, self.now));
         notices.extend(
             findings.damaged.iter().map(|text| NoticeKind::DiffNotChecked.with(text.clone())),
         );
@@ -322,31 +313,4 @@ fn starts(id: &SnapshotId, stretch: &Stretch, last: Revision) -> bool {
     (stretch.first.0 - 1..last.0).contains(&id.revision().0)
         && stretch.from - TIME_MARGIN <= id.time()
         && id.time() <= stretch.to + TIME_MARGIN
-}
-
-/// Reads the versions that `keys` have in a snapshot.
-async fn read_previous(
-    snapshot: &Keyspace,
-    keys: HashSet<Vec<u8>>,
-) -> Result<PreviousVersions, etcdr_backup::Error> {
-    snapshot
-        .read(move |reader| {
-            let choose = |at: RowKey, record: &KeyValue<'_>| {
-                let key = keys.get(record.key)?;
-                let version =
-                    if at.tombstone { None } else { Some((record.value.to_vec(), record.lease)) };
-                Some(((key, version), record.value.len()))
-            };
-            let mut previous = PreviousVersions::default();
-            reader.visit(
-                &[DiffRules::all_keys()],
-                &choose,
-                &mut |(key, version)| match version {
-                    Some((value, lease)) => previous.insert(key, value, lease != 0),
-                    None => drop(previous.remove(key)),
-                },
-            )?;
-            Ok(previous)
-        })
-        .await
 }

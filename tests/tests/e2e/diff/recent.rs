@@ -2,7 +2,7 @@
 
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::{shifted_clock_env, wait_for_next_second};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::one_member_cluster;
 use crate::stream::{grant_lease, start_archiving, wait_for_archive};
@@ -53,5 +53,25 @@ fn list_that_ends_at_an_old_snapshot_is_not_complete() {
 
     let (variable, library) = shifted_clock_env(backup.dir(), 600);
     backup.set_env(&variable, &library);
-    backup.run(&["diff"]).assert_code(3).assert_stderr("etcdr snapshot save");
+    for command in [&["diff"][..], &["diff", "latest"]] {
+        backup.run(command).assert_code(3).assert_stderr("etcdr snapshot save");
+    }
+    backup.run(&["diff", "latest", "latest"]).assert_ok();
+}
+
+#[test]
+fn selection_names_what_was_created_and_deleted() {
+    let mut backup = BackupFixture::new();
+    let (cluster, agents) = start_archiving(&mut backup, |_| ());
+    let owner = json!({"manager": "kubectl", "fieldsV1": {"f:data": {}}});
+    let value =
+        json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"managedFields": [owner]}});
+    for name in ["kept", "gone"] {
+        cluster.put(&format!("/registry/configmaps/shop/{name}"), value.to_string());
+    }
+    cluster.ctl(&["del", "/registry/configmaps/shop/gone"]);
+    wait_for_archive(&cluster, &agents);
+
+    let output = backup.run(&["diff", "-n", "shop"]).assert_ok().stdout_text();
+    assert!(output.contains("/kept  created") && output.contains("/gone  deleted"), "{output}");
 }

@@ -10,7 +10,7 @@ use etcdr_schemas::escape::{is_hidden, key_text};
 use etcdr_schemas::report::{ChangeKind, RecentChange};
 
 use super::busy::point_before;
-use super::writes::Write;
+use super::judge::Write;
 use crate::revert::commands::{Commands, helm_command, namespace_flag, object_argument};
 
 /// The number of the latest changes that a write can join.
