@@ -22,6 +22,7 @@ mod recovering;
 mod rejoining;
 mod replaying;
 mod requests;
+mod reverting;
 mod salvaging;
 mod saving;
 mod standbys;
@@ -139,6 +140,10 @@ async fn run_separate_benchmark(
         "clusters" => {
             let settings = settings.clone();
             tokio::task::spawn_blocking(move || clusters::run(&settings)).await??
+        }
+        "reverting" => {
+            let rounds = settings.rounds;
+            tokio::task::spawn_blocking(move || reverting::run(rounds)).await??
         }
         "standbys" => tokio::task::spawn_blocking(standbys::run).await??,
         "width" => {

@@ -79,7 +79,7 @@ fn conflict_stops_all_writes_unless_it_is_skipped() {
 fn controller_that_puts_the_change_back_is_named() {
     let Some(mut kubernetes) = Kubernetes::start() else { return };
     let command = make_mistake(&mut kubernetes);
-    let kubectl = kubernetes.bin.join("kubectl").display().to_string();
+    let kubectl = kubernetes.server.bin.join("kubectl").display().to_string();
     let reconcile = format!(
         "until [ \"$({kubectl} get cm/a -o 'jsonpath={{.data.x}}')\" = good ]; do sleep 0.2; done
         {kubectl} patch cm/a -p 'data: {{x: bad}}' --field-manager kustomize-controller"

@@ -3,6 +3,7 @@
 use std::fs;
 
 use etcdr_tests::clock::shifted_clock_env;
+use etcdr_tests::namespaces::run_isolated;
 use etcdr_tests::skip;
 use serde_json::{Value, json};
 
@@ -254,6 +255,10 @@ fn old_edit_and_scale_to_zero_are_found_behind_later_edits() {
 #[test]
 #[ignore = "long: starts an API server"]
 fn objects_of_a_controller_that_has_filled_etcd_are_deleted() {
+    run_isolated(recover_from_a_full_etcd);
+}
+
+fn recover_from_a_full_etcd() {
     let Some(mut kubernetes) = Kubernetes::without_api_server(&["--quota-backend-bytes=24000000"])
     else {
         return;
@@ -280,17 +285,24 @@ fn objects_of_a_controller_that_has_filled_etcd_are_deleted() {
     assert_eq!(kubernetes.dump("cm"), good);
 
     // Only this step needs a member.
-    let cluster = &kubernetes.cluster;
-    cluster.ctl(&["compact", "--physical", &cluster.revision().to_string()]);
-    cluster.ctl(&["defrag"]);
-    cluster.ctl(&["alarm", "disarm"]);
+    let status = kubernetes.try_sh("etcdr status --config member.json -o json").json();
+    kubernetes.sh(&format!("{} --yes", status["health"]["command"].as_str().unwrap()));
     kubernetes.sh("kubectl create configmap next --from-file report");
 }
 
 #[test]
 #[ignore = "long: starts an API server"]
 fn resource_whose_finalizer_has_run_comes_back_without_its_status() {
-    let Some(mut kubernetes) = Kubernetes::start() else { return };
+    let key = json!({"name": "a", "secret": "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="});
+    for provider in ["identity", "aescbc", "aesgcm", "secretbox"] {
+        let keys = if provider == "identity" { json!({}) } else { json!({"keys": [key]}) };
+        undelete_finalized_resource(&json!({provider: keys}));
+    }
+}
+
+fn undelete_finalized_resource(provider: &Value) {
+    let Some(mut kubernetes) = Kubernetes::without_api_server(&[]) else { return };
+    kubernetes.start_encrypting_api_server("databases.example.com", provider);
     kubernetes.sh(&format!(
         "{DEFINITION} for name in kept finalized; do
             database $name '{{size: 1}}' | kubectl apply -f -
@@ -302,7 +314,8 @@ fn resource_whose_finalizer_has_run_comes_back_without_its_status() {
     kubernetes.sh(&format!(
         "kubectl delete databases --all --wait=false
         kubectl patch database/finalized --type merge -p 'metadata: {{finalizers: null}}'
-        etcdr undelete latest databases -n shop --yes --watch 0s --endpoints {}",
+        etcdr undelete latest databases -n shop --yes --watch 0s --endpoints {} \
+         --encryption-config encryption.json",
         kubernetes.cluster.endpoint()
     ));
     assert_eq!(kubernetes.get("databases", ".items[*].spec.size"), "1 1");
