@@ -35,7 +35,7 @@ pub(super) mod render;
 /// whole period, it adds the time of each change and the Kubernetes field manager that made it.
 ///
 /// The exit code is 0 whether or not there are differences. It is 3 if the selection matches
-/// nothing, or if the change archive ends more than five minutes ago.
+/// nothing, or if `now` is more than five minutes old.
 ///
 /// The values of Secrets are never printed. These are printed only if you name the object or key
 /// individually: values that are encrypted at rest, keys outside Kubernetes, Helm's records,

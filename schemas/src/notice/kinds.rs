@@ -95,7 +95,7 @@ notice_kinds! {
     DiffNoMatch = "diff.no_match", Warning;
     /// Some changes cannot be read, so the list of changes may be incomplete.
     DiffNotChecked = "diff.not_checked", Warning;
-    /// The change archive ends more than five minutes ago.
+    /// The backups end more than five minutes ago.
     DiffStale = "diff.stale", Warning;
     /// The times and writers of the changes cannot be read.
     DiffWritersUnknown = "diff.writers_unknown", Note;

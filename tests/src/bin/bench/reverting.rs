@@ -1,8 +1,8 @@
 //! Measures a revert of 1,000 ConfigMaps on a real API server (`ETCDR_BENCH_ONLY=reverting`).
 //!
-//! The peer is `kubectl apply --server-side` of the same objects, which makes the mistake.
+//! The peer is `kubectl apply` of the same objects, which makes the mistake.
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use etcdr_tests::api_server::ApiServer;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::Cluster;
@@ -14,6 +14,11 @@ use serde_json::{Value, json};
 use crate::measure::{Samples, check_goals, measure};
 
 const OBJECTS: usize = 1_000;
+/// The flags of each peer, its name, and the name of the ratio.
+const PEERS: [(&str, &str, &str); 2] = [
+    ("", "kubectl apply", "revert / apply"),
+    ("--server-side", "kubectl apply --server-side", "revert / server-side apply"),
+];
 
 pub(crate) fn run(rounds: usize) -> anyhow::Result<Value> {
     println!("\n== A revert of {OBJECTS} objects ==");
@@ -28,31 +33,46 @@ pub(crate) fn run(rounds: usize) -> anyhow::Result<Value> {
     let sh = |script: &str| run_to_exit(&mut server.shell(&backup, script), &[]);
     let is_ready = || sh("kubectl get namespace kube-system && kubectl create ns shop").code == 0;
     wait_until("the API server", is_ready, || process.log());
+    let save = format!("etcdr snapshot save --warnings-ok --endpoints {}", cluster.endpoint());
+
+    let (mut samples, mut goals) = (Vec::new(), Vec::new());
+    for (number, (flags, peer, ratio)) in PEERS.into_iter().enumerate() {
+        write_manifests(&backup, number)?;
+        sh(&format!("kubectl apply {flags} -f good.json")).assert_ok();
+
+        let (mut apply, mut revert) = (Samples::new(peer), Samples::new("etcdr revert"));
+        for _ in 0..rounds {
+            sh(&save).assert_ok();
+            let mistake = format!("kubectl apply {flags} -f bad.json");
+            apply.push(measure(&mut server.shell(&backup, &mistake))?);
+            sh(&save).assert_ok();
+            let undo = "etcdr revert latest~1 latest -n shop --yes";
+            revert.push(measure(&mut server.shell(&backup, undo))?);
+            let versions = sh("kubectl get configmaps -o jsonpath={.items[*].data.version}");
+            ensure!(
+                !versions.assert_ok().stdout_text().contains("bad"),
+                "the revert is incomplete"
+            );
+        }
+
+        apply.print(0);
+        revert.print(0);
+        goals.push((ratio, revert.median() / apply.median(), "<= 1"));
+        samples.extend([apply.to_json(), revert.to_json()]);
+    }
+    Ok(json!({"samples": samples, "ratios": check_goals(&goals)}))
+}
+
+/// Writes `good.json` and `bad.json`, whose objects have `set` in their names.
+fn write_manifests(backup: &BackupFixture, set: usize) -> std::io::Result<()> {
     for version in ["good", "bad"] {
         let config_map = |number| {
             json!({"apiVersion": "v1", "kind": "ConfigMap", "data": {"version": version},
-                "metadata": {"name": format!("c{number}")}})
+                "metadata": {"name": format!("c{set}-{number}")}})
         };
         let items: Vec<_> = (0..OBJECTS).map(config_map).collect();
         let list = json!({"apiVersion": "v1", "kind": "List", "items": items});
         std::fs::write(backup.path(&format!("{version}.json")), list.to_string())?;
     }
-    sh("kubectl apply --server-side -f good.json").assert_ok();
-
-    let save = format!("etcdr snapshot save --warnings-ok --endpoints {}", cluster.endpoint());
-    let (mut apply, mut revert) = (Samples::new("kubectl apply"), Samples::new("etcdr revert"));
-    for _ in 0..rounds {
-        sh(&save).assert_ok();
-        let mistake = "kubectl apply --server-side -f bad.json";
-        apply.push(measure(&mut server.shell(&backup, mistake))?);
-        sh(&save).assert_ok();
-        let undo = "etcdr revert latest~1 latest -n shop --yes";
-        revert.push(measure(&mut server.shell(&backup, undo))?);
-        sh("kubectl diff --server-side -f good.json").assert_ok();
-    }
-
-    apply.print(0);
-    revert.print(0);
-    let ratios = check_goals(&[("revert / apply", revert.median() / apply.median(), "<= 1")]);
-    Ok(json!({"samples": [apply.to_json(), revert.to_json()], "ratios": ratios}))
+    Ok(())
 }

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use cargo_metadata::DependencyKind;
+use std::path::Path;
 
 use super::paths::code_tokens;
 use super::tokens::tokenize;
@@ -55,17 +56,21 @@ fn workspace_members() -> Vec<(CrateDependencies, Vec<(String, String)>)> {
     members.collect()
 }
 
-/// Adds the fuzz targets that a crate's tests include with `#[path]`, because the
+/// Adds the modules that a crate's tests include from another crate with `#[path]`, because the
 /// dependencies of those modules count as used.
 fn with_included_modules(mut sources: Vec<(String, String)>) -> Vec<(String, String)> {
-    let dirs: BTreeSet<_> = sources
-        .iter()
-        .flat_map(|(_, text)| text.split("#[path = \"../../../").skip(1))
-        .filter_map(|rest| rest.split('"').next()?.rsplit_once('/'))
-        .map(|(dir, _)| dir.trim_start_matches("../").to_owned())
-        .filter(|dir| dir.starts_with("tests/fuzz"))
-        .collect();
-    sources.extend(dirs.iter().flat_map(|dir| read_files(dir, ".rs")));
+    let mut dirs = BTreeSet::new();
+    for (path, text) in sources.iter().filter(|(path, _)| !path.contains("/src/")) {
+        for rest in text.split("#[path = \"../../../").skip(1) {
+            let included = format!("../../../{}", rest.split('"').next().unwrap());
+            let mut dir = Path::new(path).parent().unwrap();
+            for _ in included.matches("../") {
+                dir = dir.parent().unwrap();
+            }
+            dirs.insert(dir.join(included.trim_start_matches("../")).with_file_name(""));
+        }
+    }
+    sources.extend(dirs.iter().flat_map(|dir| read_files(dir.to_str().unwrap(), ".rs")));
     sources
 }
 
