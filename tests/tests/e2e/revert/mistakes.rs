@@ -286,7 +286,8 @@ fn recover_from_a_full_etcd() {
 
     // Only this step needs a member.
     let status = kubernetes.try_sh("etcdr status --config member.json -o json").json();
-    kubernetes.sh(&format!("{} --yes", status["health"]["command"].as_str().unwrap()));
+    let reclaim = status["health"]["command"].as_str().unwrap();
+    kubernetes.sh(&format!("ETCDR_CONFIG=member.json {reclaim} --yes"));
     kubernetes.sh("kubectl create configmap next --from-file report");
 }
 
