@@ -124,7 +124,8 @@ pub struct Contents {
     pub clones: Clones,
     /// The parts of the multipart uploads, by key and part number.
     parts: BTreeMap<String, BTreeMap<u32, Bytes>>,
-    /// Objects that appear as soon as this many requests have been logged.
+    /// Objects that appear as soon as the log has this many listings of snapshots. Other requests
+    /// are not counted, because they run beside the listings in any order.
     pub arriving: (usize, BTreeMap<String, Object>),
     /// A prefix, and a text. Requests under the prefix wait until a request has contained the text.
     pub held_until: Option<(&'static str, &'static str)>,
@@ -327,12 +328,19 @@ impl Contents {
         })
     }
 
+    /// Returns the number of listings of snapshots in the log.
+    #[must_use]
+    pub fn snapshot_listings(&self) -> usize {
+        let listings = self.log.iter().filter(|it| it.operation == "LIST");
+        listings.filter(|it| it.target.contains("/manifests/")).count()
+    }
+
     fn refuse(&mut self, operation: &str, key: &str) -> Option<(u16, &'static str)> {
         self.refusal.as_mut().and_then(|refusal| refusal(operation, key))
     }
 
     fn answer(&mut self, request: &Parts, body: &Bytes, arrived_at: Instant) -> Reply {
-        if self.log.len() >= self.arriving.0 {
+        if !self.arriving.1.is_empty() && self.snapshot_listings() >= self.arriving.0 {
             self.objects.append(&mut self.arriving.1);
         }
         self.last_authorization = format!("{:?}", request.headers.get("authorization"));

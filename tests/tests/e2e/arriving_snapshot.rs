@@ -30,13 +30,13 @@ impl Snapshots {
         Self { backup, bucket, ids }
     }
 
-    /// Runs a command on a new host. The last snapshot appears after that many `requests`. Returns
-    /// the report, and the number of requests up to each listing of the snapshots.
-    fn run(&mut self, line: &str, requests: usize) -> (Value, Vec<usize>) {
+    /// Runs a command on a new host. The last snapshot appears after that many `listings` of the
+    /// snapshots. Returns the report, and the number of listings in all.
+    fn run(&mut self, line: &str, listings: usize) -> (Value, usize) {
         let mut contents = self.bucket.contents();
         let last: BTreeMap<_, _> =
             contents.objects.extract_if(.., |key, _| key.contains(&self.ids[2])).collect();
-        contents.arriving.0 = requests;
+        contents.arriving.0 = listings;
         contents.arriving.1.extend(last);
         contents.log.clear();
         drop(contents);
@@ -46,22 +46,16 @@ impl Snapshots {
         self.backup.set_env("XDG_STATE_HOME", dir);
         let line = format!("{} -o json", line.replace("DIR", dir));
         let output = self.backup.run(&line.split(' ').collect::<Vec<_>>());
-        assert!(matches!(output.code, 0 | 3), "`{line}`, {requests} requests: {output:?}");
-
-        let listings = (1..)
-            .zip(self.bucket.take_log())
-            .filter(|(_, it)| it.operation == "LIST" && it.target.contains("/manifests/"));
-        (
-            serde_json::from_slice(&output.stdout).unwrap(),
-            listings.map(|(count, _)| count).collect(),
-        )
+        assert!(matches!(output.code, 0 | 3), "`{line}`, {listings} listings: {output:?}");
+        let report = serde_json::from_slice(&output.stdout).unwrap();
+        (report, self.bucket.contents().snapshot_listings())
     }
 
     /// Returns the reports of `line` if the last snapshot appears after each listing in turn.
     fn reports(&mut self, line: &str) -> Vec<Value> {
         let (_, listings) = self.run(line, usize::MAX);
-        assert!(!listings.is_empty(), "{line}");
-        listings.into_iter().map(|requests| self.run(line, requests).0).collect()
+        assert!(listings > 0, "{line}");
+        (1..=listings).map(|listings| self.run(line, listings).0).collect()
     }
 }
 
