@@ -88,9 +88,11 @@ pub(super) struct Args {
 
 impl Args {
     pub(super) async fn run(self, global: &Global) -> Result<ExitCode> {
-        // The two points often have the same base snapshot.
+        // The two points often have the same base snapshot, and the search for the writers needs
+        // many of the listings and headers that finding the points has read.
+        let memory = ReadMemory::default();
         let mut global = global.clone();
-        *global.settings = global.settings.with_shared_downloads();
+        *global.settings = global.settings.with_shared_downloads().remembering(&memory);
         let global = &global;
 
         let mut rest = self.objects.clone();
@@ -111,12 +113,6 @@ impl Args {
     async fn list_recent(&self, global: &Global, flags: &ObjectFlags) -> Result<ExitCode> {
         let started = tokio::time::Instant::now();
         let mut rules = self.encryption.rules(flags, self.all_kinds)?;
-        // The search needs many of the listings and headers that finding `now` has read.
-        let memory = ReadMemory::default();
-        let mut global = global.clone();
-        *global.settings = global.settings.remembering(&memory);
-        let global = &global;
-
         let lookup = RecoveryPointLookup::new(global, self.point);
         let now = Reference::Name(SnapshotName::now());
         lookup.require_repository(&now)?;

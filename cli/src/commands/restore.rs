@@ -18,6 +18,7 @@ use etcdr_backup::archive::BuiltPoint;
 use etcdr_backup::lookup::{BuildOptions, Choice, PendingChoice, Purpose, Reference, Resolution};
 use etcdr_recovery::Error;
 use etcdr_recovery::restore::{self, Fallback, OpenedSource, PlannedRestore};
+use etcdr_repository::ReadMemory;
 use etcdr_repository::SnapshotName;
 use etcdr_restore_engine::plan::{Bump, FileOwner, RestoreOptions};
 use etcdr_schemas::Diagnose;
@@ -269,6 +270,8 @@ struct SourceRequest {
     reference: Reference,
     /// The choice for the name that the user typed, or `None` for a file.
     choice: Option<PendingChoice>,
+    /// The answers that the lookups share. Dropping it makes later requests reach the bucket.
+    read_memory: Option<ReadMemory>,
 }
 
 /// The engine checks a stream of bytes, and does not know the file that it comes from.
@@ -302,6 +305,9 @@ fn parse_owner(text: &str) -> Result<(u32, u32), String> {
 impl Args {
     pub(super) async fn run(self, global: &Global, stop: StopFlag) -> Result<ExitCode> {
         let mut global = global.clone();
+        let memory = ReadMemory::default();
+        *global.settings = global.settings.remembering(&memory);
+        let mut read_memory = Some(memory);
         if self.dry_run {
             // The plan and both sides of the comparison usually read the same snapshot.
             *global.settings = global.settings.with_shared_downloads();
@@ -316,8 +322,11 @@ impl Args {
                 )
             };
             let path = self.file.as_ref().ok_or_else(missing_source)?;
-            let mut request =
-                SourceRequest { reference: Reference::Path(path.clone()), choice: None };
+            let mut request = SourceRequest {
+                reference: Reference::Path(path.clone()),
+                choice: None,
+                read_memory,
+            };
             let result = self.restore_from_source(global, &mut request, &[], &[], &stop).await;
             return result.map_err(|failure| with_name_of_corrupt_file(failure, path));
         };
@@ -332,7 +341,11 @@ impl Args {
         let mut source = Fallback::new(selected.value.clone(), self.point.snapshot_only);
         loop {
             let reference = Reference::Name(source.name.clone());
-            let mut request = SourceRequest { reference, choice: Some(choice.clone()) };
+            let mut request = SourceRequest {
+                reference,
+                choice: Some(choice.clone()),
+                read_memory: read_memory.take(),
+            };
             let result = self
                 .restore_from_source(
                     global,
@@ -418,6 +431,8 @@ impl Args {
         let progress = progress::for_stderr(global.quiet);
         let earlier_notices = [repository_notices, fallback_notices].concat();
         let (planned, built) = self.plan_restore(global, request, earlier_notices).await?;
+        // The checks for a running cluster must see the repository as it is now.
+        request.read_memory = None;
 
         // Hide the notice about the default token for a single member. It has no peers, so members
         // of an earlier restore with the same token cannot pose as them.
@@ -504,7 +519,7 @@ impl Args {
         request: &mut SourceRequest,
     ) -> Result<(OpenedSource, Option<BuiltPoint>)> {
         let lookup = RecoveryPointLookup::in_one_repository(global, self.point);
-        let SourceRequest { reference, choice } = request;
+        let SourceRequest { reference, choice, .. } = request;
         lookup.require_repository(reference)?;
         let resolver = &lookup.resolver;
 

@@ -101,21 +101,18 @@ impl Resolver<'_> {
         opened
     }
 
-    /// Like [`Self::keyspace`] with [`Check::FileChecksum`], for two references. They share the
-    /// answers to their listings and small reads, and their snapshot if that is the same.
+    /// Like [`Self::keyspace`] with [`Check::FileChecksum`], for two references. They share their
+    /// snapshot if that is the same.
     pub async fn pair_of_keyspaces(
         &self,
         [first, second]: [&Reference; 2],
         new_file: &MakeFile<'_>,
     ) -> (Resolution<Keyspace>, Resolution<Keyspace>) {
-        let memory = ReadMemory::default();
-        let settings = self.settings.remembering(&memory);
-        let resolver = Resolver { settings: &settings, ..self.clone() };
         let (first, second) = tokio::join!(
-            Box::pin(resolver.keyspace(first, Check::FileChecksum, new_file)),
-            Box::pin(resolver.locate(second)),
+            Box::pin(self.keyspace(first, Check::FileChecksum, new_file)),
+            Box::pin(self.locate(second)),
         );
-        let second = resolver.open_beside(&first, second, new_file).await;
+        let second = self.open_beside(&first, second, new_file).await;
         (first, second)
     }
 

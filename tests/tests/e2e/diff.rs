@@ -6,10 +6,12 @@ mod recent;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::clock::shifted_clock_env;
 use etcdr_tests::etcd::Cluster;
+use etcdr_tests::fleet::wait_until;
+use etcdr_tests::memory_bucket::{self, MemoryBucket};
 use serde_json::{Value, json};
 
 use crate::one_member_cluster;
-use crate::stream::{start_archiving, wait_for_archive};
+use crate::stream::{archiving_agent, durable_revision, start_archiving, wait_for_archive};
 
 const DEFINITION_KEY: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/mice.a.io";
 
@@ -239,4 +241,47 @@ fn custom_kinds_and_labels_select_the_same_objects_in_each_command() {
     let live = cluster.ctl(&["get", "/registry/", "--prefix", "--keys-only"]);
     assert!(web.iter().all(|key| live.contains(key)) && !live.contains("/db"), "{live}");
     backup.run(&["diff", &from, "-l", "app in"]).assert_code(2);
+}
+
+/// Every lookup also finds the end of the archive, whose headers only the last hour needs anyway.
+#[test]
+#[ignore = "long: archives eight hours of changes"]
+fn old_hour_costs_no_more_requests_as_the_archive_grows() {
+    let bucket = MemoryBucket::start();
+    let mut backup = BackupFixture::with_repository(memory_bucket::URL, &bucket.env());
+    let cluster = one_member_cluster(&mut backup);
+
+    let mut hours = Vec::new();
+    let mut counts = Vec::new();
+    for hour in 0..8 {
+        let (variable, library) = shifted_clock_env(backup.dir(), hour * 3600);
+        backup.set_env(&variable, &library);
+        backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
+        let mut agents = [archiving_agent(&backup, "one", cluster.endpoint())];
+        agents[0].start(&backup);
+        wait_until("a timeline", || durable_revision(&agents[0]).is_some(), || agents[0].log());
+
+        let mut points = Vec::new();
+        for number in 0..8 {
+            let data = json!({"data": {"n": format!("{hour}.{number}")}});
+            put_object(&cluster, "configmaps", "a", "kubectl", data);
+            wait_for_archive(&cluster, &agents);
+            points.push(format!("@r{}", cluster.revision()));
+        }
+        agents[0].kill();
+        hours.push(points);
+        if hour < 5 {
+            continue;
+        }
+
+        drop(bucket.take_log());
+        let report = backup.run_json(&["diff", &hours[1][0], &hours[1][7]]);
+        assert_eq!(report["objects"][0]["writes"].as_array().unwrap().len(), 7, "{report:#}");
+        let mut reads: Vec<_> = bucket.take_log().into_iter().map(|it| it.target).collect();
+        counts.push(reads.len());
+        reads.retain(|target| target.contains("/deltas/") && !target.contains(" after "));
+        reads.sort();
+        assert!(reads.is_sorted_by(|earlier, later| earlier < later), "repeated: {reads:#?}");
+    }
+    assert!(counts.iter().all(|count| *count <= counts[0]), "{counts:?}");
 }

@@ -1,12 +1,14 @@
 //! Answers repeated requests from memory, so that a step which only reads pays for each once.
 //!
 //! The parts of such a step each look up what they need, and often need the same listings and
-//! manifests. With a [`ReadMemory`], they all see the repository as it was when first asked.
+//! manifests. With a [`ReadMemory`], they all see the repository as it was when first asked, even
+//! if they ask at the same time.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -16,6 +18,7 @@ use object_store::{
     CopyOptions, Error, GetOptions, GetResult, GetResultPayload, ListResult, MultipartUpload,
     ObjectMeta, ObjectStore, PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
+use tokio::sync::{OwnedRwLockWriteGuard, RwLock};
 
 use super::Store;
 use crate::layout::is_signature;
@@ -27,6 +30,12 @@ const MAX_LISTED_OBJECTS: usize = 10_000;
 const MAX_REMEMBERED_BYTES: usize = 16 << 20;
 /// The estimated size of the metadata of one object.
 const METADATA_BYTES: usize = 256;
+
+/// The time for which a request waits for the answer to an equal one, whose sender may be stuck.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+
+/// Makes equal requests wait until it is dropped.
+type Underway = Option<OwnedRwLockWriteGuard<()>>;
 
 type Entries = BoxStream<'static, Result<ObjectMeta>>;
 
@@ -68,7 +77,7 @@ impl ReadMemoryHandle {
     }
 }
 
-#[derive(PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 enum Request {
     /// A prefix and an offset.
     List(Option<Path>, Option<Path>),
@@ -90,6 +99,7 @@ struct Answer {
 struct Answers {
     by_request: HashMap<Request, Answer>,
     bytes: usize,
+    underway: HashMap<Request, Weak<RwLock<()>>>,
 }
 
 /// The part of a [`ReadMemory`] that belongs to one bucket.
@@ -106,8 +116,21 @@ impl BucketMemory {
         Some(work(all.entry(self.bucket.clone()).or_default()))
     }
 
-    fn recall(&self, request: &Request) -> Option<Answer> {
-        self.with_answers(|answers| answers.by_request.get(request).cloned())?
+    /// Returns the answer, after waiting for it if an equal request is underway. Without one, the
+    /// caller sends the request, and keeps the other result until it has remembered the answer.
+    async fn recall(&self, request: &Request) -> Result<Answer, Underway> {
+        let own = Arc::new(RwLock::new(()));
+        let underway = Arc::clone(&own).try_write_owned().ok();
+        let earlier = self.with_answers(|answers| {
+            answers.underway.retain(|_, it| it.strong_count() > 0);
+            answers.underway.entry(request.clone()).or_insert(Arc::downgrade(&own)).upgrade()
+        });
+        if let Some(earlier) = earlier.flatten().filter(|it| !Arc::ptr_eq(it, &own)) {
+            drop(tokio::time::timeout(MAX_WAIT, earlier.read()).await);
+        }
+
+        let answer = self.with_answers(|answers| answers.by_request.get(request).cloned());
+        answer.flatten().ok_or(underway)
     }
 
     fn remember(&self, request: Request, answer: Answer) {
@@ -135,21 +158,28 @@ impl RememberingStore {
     /// Lists objects. Only a listing that its reader has taken to the end is remembered.
     fn list_after(&self, prefix: Option<&Path>, offset: Option<&Path>) -> Entries {
         let request = Request::List(prefix.cloned(), offset.cloned());
-        if let Some(answer) = self.memory.recall(&request) {
-            return stream::iter(answer.objects).map(Ok).boxed();
-        }
+        let (store, memory) = (Arc::clone(&self.store), Arc::clone(&self.memory));
+        let (prefix, offset) = (prefix.cloned(), offset.cloned());
+        let list = async move {
+            let underway = match memory.recall(&request).await {
+                Ok(answer) => return stream::iter(answer.objects).map(Ok).boxed(),
+                Err(underway) => underway,
+            };
 
-        let entries = match offset {
-            Some(offset) => self.store.list_with_offset(prefix, offset),
-            None => self.store.list(prefix),
+            let entries = match &offset {
+                Some(offset) => store.list_with_offset(prefix.as_ref(), offset),
+                None => store.list(prefix.as_ref()),
+            };
+            let listing = RecordedListing {
+                entries,
+                objects: Vec::new(),
+                request,
+                memory,
+                _underway: underway,
+            };
+            stream::try_unfold(listing, RecordedListing::advance).boxed()
         };
-        let listing = RecordedListing {
-            entries,
-            objects: Vec::new(),
-            request,
-            memory: Arc::clone(&self.memory),
-        };
-        stream::try_unfold(listing, RecordedListing::advance).boxed()
+        stream::once(list).flatten().boxed()
     }
 }
 
@@ -159,6 +189,7 @@ struct RecordedListing {
     objects: Vec<ObjectMeta>,
     request: Request,
     memory: Arc<BucketMemory>,
+    _underway: Underway,
 }
 
 impl RecordedListing {
@@ -239,10 +270,13 @@ impl ObjectStore for RememberingStore {
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
         let request = Request::ListDirectory(prefix.cloned());
-        if let Some(Answer { objects, directories, .. }) = self.memory.recall(&request) {
-            let extensions = object_store::Extensions::default();
-            return Ok(ListResult { objects, common_prefixes: directories, extensions });
-        }
+        let _underway = match self.memory.recall(&request).await {
+            Ok(Answer { objects, directories, .. }) => {
+                let extensions = object_store::Extensions::default();
+                return Ok(ListResult { objects, common_prefixes: directories, extensions });
+            }
+            Err(underway) => underway,
+        };
 
         let listed = self.store.list_with_delimiter(prefix).await?;
         let (objects, directories) = (listed.objects.clone(), listed.common_prefixes.clone());
@@ -254,11 +288,13 @@ impl ObjectStore for RememberingStore {
         let Some(request) = plain_read(key, &options) else {
             return self.store.get_opts(key, options).await;
         };
-        if let Some(Answer { mut objects, range, body, .. }) = self.memory.recall(&request)
-            && let Some(meta) = objects.pop()
-        {
-            return Ok(to_result(meta, range, body));
-        }
+        let _underway = match self.memory.recall(&request).await {
+            Ok(Answer { mut objects, range, body, .. }) => match objects.pop() {
+                Some(meta) => return Ok(to_result(meta, range, body)),
+                None => None,
+            },
+            Err(underway) => underway,
+        };
 
         let is_head = options.head;
         let result = self.store.get_opts(key, options).await;
@@ -315,6 +351,7 @@ impl ObjectStore for RememberingStore {
 mod tests {
     use object_store::ObjectStoreExt as _;
     use object_store::memory::InMemory;
+    use object_store::throttle::{ThrottleConfig, ThrottledStore};
 
     use super::*;
 
@@ -372,6 +409,46 @@ mod tests {
             }
             assert_eq!(sizes(&client).await, [expected; 6], "{event}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn equal_requests_at_the_same_time_get_one_answer() {
+        let delay = Duration::from_secs(1);
+        let config = ThrottleConfig {
+            wait_get_per_call: delay,
+            wait_list_per_call: delay,
+            wait_list_with_delimiter_per_call: delay,
+            ..ThrottleConfig::default()
+        };
+        for kind in ["list", "directory", "get"] {
+            let (memory, bucket) = (ReadMemory::default(), InMemory::new());
+            let (directory, key) = (Path::from("d"), Path::from("d/a"));
+            bucket.put(&key, "old".into()).await.unwrap();
+            let slow = Arc::new(ThrottledStore::new(bucket.clone(), config));
+            let client = memory.handle().wrap(slow, "s3://b".to_owned(), &BTreeMap::new());
+            let size = async || match kind {
+                "list" => client.list(None).try_collect::<Vec<_>>().await.unwrap()[0].size,
+                "get" => client.get(&key).await.unwrap().meta.size,
+                _ => client.list_with_delimiter(Some(&directory)).await.unwrap().objects[0].size,
+            };
+
+            let started = tokio::time::Instant::now();
+            let second = async {
+                tokio::time::sleep(delay / 2).await;
+                size().await
+            };
+            assert_eq!(tokio::join!(size(), second), (3, 3));
+            assert_eq!(started.elapsed(), delay, "{kind}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unfinished_listing_holds_up_an_equal_one_only_for_a_while() {
+        let memory = ReadMemory::default();
+        let (_, client) = open(&memory, "one").await;
+        let mut unfinished = client.list(None);
+        unfinished.next().await.unwrap().unwrap();
+        assert_eq!(client.list(None).count().await, 1);
     }
 
     #[tokio::test]
