@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use etcdr_node::survey::MAX_QUERIED_MEMBERS;
 use etcdr_node::{Client, ConnectOptions, Error as NodeError, Metrics, response_timeout};
 use etcdr_schemas::manifest::Member;
 use etcdr_schemas::{ClusterId, MemberId};
@@ -20,8 +21,6 @@ use futures_util::future::join_all;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time in which a live member answers several heartbeats.
 const HEARTBEAT_WATCH_TIME: Duration = Duration::from_secs(3);
-/// The maximum number of endpoints or members to query.
-const MAX_QUERIED_MEMBERS: usize = 32;
 
 /// A member that has lost its data and is rejoining its cluster.
 #[derive(Debug, Clone)]

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Utc};
+use etcdr_node::survey::MAX_QUERIED_MEMBERS;
 use etcdr_node::{Client, Status, Watch};
 use etcdr_repository::{Error as RepositoryError, Repository};
 use etcdr_schemas::checksums::WrappedSecret;
@@ -41,9 +42,6 @@ pub struct ArchiveProgress {
     /// `true` if this agent lacks the timeline's secret, so that it cannot continue the timeline.
     pub lacks_secret: bool,
 }
-
-/// The maximum number of other members that are queried. etcd recommends at most seven members.
-const MAX_QUERIED_MEMBERS: usize = 32;
 
 /// The highest timeline number that is respected although nothing usable is stored under it.
 const MAX_STRAY_TIMELINE_NUMBER: u16 = 9999;
