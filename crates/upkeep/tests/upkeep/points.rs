@@ -5,6 +5,7 @@
 //! expected results. Storage requests are counted too, because each one can take 50 ms.
 
 mod audits;
+mod holes;
 mod later_changes;
 mod merged;
 mod omitted;
@@ -393,7 +394,7 @@ fn cases() -> Vec<Case> {
                 ("t72", "33 of 8-0: 30 + 1, at 72, next 73"),
                 ("t155", "of cluster 7"),
             ],
-            135,
+            136,
         ),
         case(
             "a cluster of which nothing is archived",

@@ -249,6 +249,15 @@ fn find_in_timeline(
         let newest = end.map_or(point.newest, |end| end.header.last.max(point.newest));
         return Ok(FoundPoint { next, newest, ..point });
     }
+
+    // The last change before a missing time may itself lie behind missing changes.
+    if let (Err(Error::NotCovered { wanted, before: Some(last), after }), PointName::At(_)) =
+        (&result, name)
+        && let Err(Error::NotCovered { before, .. }) =
+            separate_cache_misses(find_by_replay(cache, timeline, PointName::Revision(*last)))?
+    {
+        return Err(Error::NotCovered { wanted: wanted.clone(), before, after: *after }.into());
+    }
     Ok(result?)
 }
 
