@@ -4,6 +4,7 @@ mod cipher;
 pub mod durable;
 pub(crate) mod flocks;
 pub mod local;
+pub mod local_copy;
 pub mod outfile;
 pub(crate) mod pipe;
 pub(crate) mod scratch;

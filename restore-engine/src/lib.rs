@@ -11,8 +11,9 @@
 //!
 //! The modules form layers. Each module uses only the modules listed before it.
 //!
-//! - [`durable`], [`local`], [`outfile`], [`temporary`]: the local file system. All changes go
-//!   through [`durable::Disk`], which tests can stop at any step.
+//! - [`memory`]: the memory that is left for the page cache.
+//! - [`durable`], [`local`], [`local_copy`], [`outfile`], [`temporary`]: the local file system. All
+//!   changes go through [`durable::Disk`], which tests can stop at any step.
 //! - File formats, one per module: [`bolt`] (pages, trees, writing, patching), [`mvcc`] (records of
 //!   the `key` bucket), [`buckets`], [`facts`] (the revision, compaction state and raft position of
 //!   a database), [`membership`], [`schema`] (data of an untested version), [`wal`], [`snap`].
@@ -108,6 +109,7 @@ mod format;
 pub mod index;
 pub mod kubernetes;
 pub mod lineage;
+pub mod memory;
 mod ordered;
 pub mod plan;
 pub mod replay;
@@ -120,6 +122,6 @@ pub use check::status::{Status, status};
 pub use check::{inspect, semantic, status};
 pub use disk::flocks::LockHolder;
 pub use disk::pipe::{BackgroundWriter, write_in_background};
-pub use disk::{durable, local, outfile, temporary};
+pub use disk::{durable, local, local_copy, outfile, temporary};
 pub use error::{Error, Obstacle, Result};
 pub use format::{bolt, buckets, facts, membership, mvcc, schema, segment, snap, wal};

@@ -6,7 +6,8 @@
 //!
 //! 1. The first pass keeps the tree, the small buckets and a summary of each record. That is enough
 //!    to decide which records are wanted, and to put the leaves in order.
-//! 2. The second pass hands the wanted records to a `sorter`, which returns them in order.
+//! 2. The second pass hands the wanted records to a `sorter`, which returns them in order. If
+//!    the file is in the page cache, this pass follows the tree instead.
 //!
 //! If the index exceeds its memory limit or a page is corrupt, batches of pages that are read in
 //! file order take the place of the first pass. That takes about one more pass for each gigabyte.
@@ -15,7 +16,7 @@ use std::path::Path;
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 use etcdr_schemas::diagnose::take_wrapped_error;
-use etcdr_schemas::{Diagnose as _, ExitCode, Progress, ReadAt, Revision};
+use etcdr_schemas::{Diagnose as _, ExitCode, Progress, ReadAt, Revision, workers};
 use sorter::{RecordSorter, SortLimits};
 
 use crate::check::structure::Outline;
@@ -26,9 +27,7 @@ use crate::disk::temporary::TemporaryFile;
 use crate::format::bolt::db::ReadWindow;
 use crate::format::bolt::page::Node;
 use crate::format::bolt::page_reader::{LeafVisitor, PageReader, walk_leaves};
-use crate::format::bolt::{
-    Bucket, Db, Root, ScanBudget, Visit, parse_inline_bucket_page, read_at_offset,
-};
+use crate::format::bolt::{Bucket, Db, Root, ScanBudget, Visit, parse_inline_bucket_page};
 use crate::format::buckets;
 use crate::format::facts::{ImageFacts, facts, missing_key_bucket_error};
 use crate::format::mvcc::{CrcCombiner, RowKey, RunningCrc};
@@ -41,14 +40,8 @@ mod sorter;
 #[cfg(test)]
 mod tests;
 
-/// The size of each read in the first pass. It is a multiple of every page size.
-const READ_BYTES: u64 = 1 << 20;
-/// The number of reads that may wait to be indexed, which together cover a frame of snapshot data.
-const MAX_QUEUED_READS: usize = 4;
 /// The size above which the summaries move to a scratch file. This is about a million records.
 const SUMMARY_SPILL_BYTES: usize = 24 << 20;
-/// The number of threads that read leaves.
-const READER_THREADS: usize = 2;
 /// The number of leaves that are requested at once.
 const LEAVES_PER_REQUEST: usize = 1 << 16;
 
@@ -180,12 +173,14 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
         let summaries = self.summaries.lock().unwrap_or_else(PoisonError::into_inner);
         match (self.outline.as_ref().zip(summaries.as_ref()), &bucket.root) {
             (Some((outline, summaries)), Root::Page(_)) => {
-                let budget =
-                    ScanBudget { answers: Outline::RESULT_BUDGET_BYTES, ..READER_THREADS.into() };
+                let budget = ScanBudget {
+                    answers: Outline::RESULT_BUDGET_BYTES,
+                    ..workers::for_pages().into()
+                };
                 let visitor = SummaryLookup { db: self.db, summaries, summarizer };
                 walk_leaves(outline, &bucket, budget, &visitor, consume)
             }
-            _ => walk_leaves(self.db, &bucket, READER_THREADS, &summarizer, consume),
+            _ => walk_leaves(self.db, &bucket, workers::for_pages(), &summarizer, consume),
         }
     }
 
@@ -259,8 +254,8 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
                     |source| Error::Local { action: "write the database in", path, source };
                 return Err(take_wrapped_error(source).unwrap_or_else(failure));
             }
-            None if is_in_file_order(&leaves) => {
-                let batches = self.limits.batches_in_file_order(&leaves);
+            None if self.can_read_in_order(&leaves) => {
+                let batches = self.limits.small_batches(&leaves);
                 read_ahead(batches.map(|batch| sort(batch, None)), 1, |batches| {
                     for batch in batches {
                         drain(batch?, None)?;
@@ -299,12 +294,17 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
     }
 
     /// Creates the temporary file for sorting `leaves`. Returns `None` if that is impossible or
-    /// useless: if the leaves are in order, their batches add up to a single pass.
+    /// useless.
     fn create_sort_file(&self, leaves: &[Leaf]) -> Option<TemporaryFile> {
-        let is_needed =
-            !is_in_file_order(leaves) && self.limits.batches_in_memory(leaves).nth(1).is_some();
+        let is_needed = !self.can_read_in_order(leaves)
+            && self.limits.batches_in_memory(leaves).nth(1).is_some();
         let dir = self.db.scratch_dir().filter(|_| is_needed)?;
         TemporaryFile::create(dir, self.db.scratch_key()).ok()
+    }
+
+    /// Returns `true` if small batches of `leaves` cost no more than a single pass.
+    fn can_read_in_order(&self, leaves: &[Leaf]) -> bool {
+        self.db.source().has_cheap_seeks() || leaves.is_sorted_by_key(|leaf| leaf.page)
     }
 
     fn list_leaves(&self, is_wanted: &RecordFilter<'_>) -> Result<LeafList> {
@@ -354,7 +354,7 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
         let mut file_order: Vec<_> = leaves.iter().enumerate().collect();
         file_order.sort_unstable_by_key(|(_, leaf)| leaf.page);
         // No result may be discarded, because `read` has side effects.
-        let budget = ScanBudget { answers: usize::MAX, ..READER_THREADS.into() };
+        let budget = ScanBudget { answers: usize::MAX, ..workers::for_pages().into() };
         let reader = PageReader::new(self.db, budget, progress);
 
         let mut outputs = vec![T::default(); leaves.len()];
@@ -385,10 +385,6 @@ impl<'a, R: ReadAt> IndexedDb<'a, R> {
     }
 }
 
-fn is_in_file_order(leaves: &[Leaf]) -> bool {
-    leaves.is_sorted_by_key(|leaf| leaf.page)
-}
-
 /// Passes all pages of `db` to `sink`. A second thread reads them, because decompressing snapshot
 /// data takes longer than indexing it.
 fn copy_to_sink<R: ReadAt>(
@@ -397,19 +393,17 @@ fn copy_to_sink<R: ReadAt>(
     progress: &dyn Progress,
 ) -> Result<()> {
     sink.begin(&DatabaseLayout { meta: *db.meta(), db_size: db.size() })?;
-    let read = |offset: u64| {
-        progress.go_on().map_err(|source| Error::Read { offset, source })?;
-        let len = usize::try_from(READ_BYTES.min(db.size() - offset)).unwrap_or_default();
-        let mut bytes = vec![0; len];
-        read_at_offset(db.source(), &mut bytes, offset).map(|()| bytes)
-    };
-
-    let reads = (0..db.size().div_ceil(READ_BYTES)).map(|index| read(index * READ_BYTES));
-    read_ahead(reads, MAX_QUEUED_READS, |reads| {
-        for bytes in reads {
-            let bytes = bytes?;
-            progress.advance(bytes.len() as u64);
-            sink.write(&bytes)?;
+    read_ahead(db.source().read_in_order(), 0, |chunks| {
+        let mut offset = 0;
+        for chunk in chunks {
+            let chunk =
+                progress.go_on().and(chunk).map_err(|source| Error::Read { offset, source })?;
+            // A file may continue after its database.
+            let remaining = usize::try_from(db.size() - offset).unwrap_or(usize::MAX);
+            let pages = chunk.get(..remaining).unwrap_or(&chunk);
+            sink.write(pages)?;
+            progress.advance(pages.len() as u64);
+            offset += pages.len() as u64;
         }
         Ok(())
     })

@@ -2,6 +2,16 @@
 
 use std::io;
 
+use bytes::Bytes;
+
+use crate::buffers::BufferPool;
+
+/// The size of each read of a source that is read in order.
+const CHUNK_BYTES: usize = 1 << 20;
+
+/// The bytes of a source, from its start to its end. An error ends them.
+pub type Chunks<'a> = Box<dyn Iterator<Item = io::Result<Bytes>> + Send + 'a>;
+
 // Random access, which separates the code that stores bytes from the code that interprets them.
 
 /// A source of bytes that can be read at any offset, such as a local file, encrypted snapshot data
@@ -19,6 +29,31 @@ pub trait ReadAt: Send + Sync {
     /// Returns `UnexpectedEof` if the range extends past the end, or any error from the underlying
     /// storage.
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()>;
+
+    /// Reads the whole source. This is faster than single reads, because it can work ahead.
+    fn read_in_order(&self) -> Chunks<'_> {
+        let buffers = BufferPool::new(2);
+        let mut offset = 0;
+        Box::new(std::iter::from_fn(move || {
+            let remaining = usize::try_from(self.size() - offset).unwrap_or(usize::MAX);
+            if remaining == 0 {
+                return None;
+            }
+
+            let mut chunk = buffers.take_filled(remaining.min(CHUNK_BYTES));
+            if let Err(error) = self.read_exact_at(&mut chunk, offset) {
+                offset = self.size();
+                return Some(Err(error));
+            }
+            offset += chunk.len() as u64;
+            Some(Ok(buffers.to_pooled_bytes(chunk)))
+        }))
+    }
+
+    /// Returns `true` if scattered reads cost no more than reads in order.
+    fn has_cheap_seeks(&self) -> bool {
+        false
+    }
 
     /// Announces that a pass has ended, so that the source can free its caches.
     fn end_pass(&self) {}
@@ -57,6 +92,14 @@ impl<T: ReadAt + ?Sized> ReadAt for &T {
         (**self).read_exact_at(buf, offset)
     }
 
+    fn read_in_order(&self) -> Chunks<'_> {
+        (**self).read_in_order()
+    }
+
+    fn has_cheap_seeks(&self) -> bool {
+        (**self).has_cheap_seeks()
+    }
+
     fn end_pass(&self) {
         (**self).end_pass();
     }
@@ -69,6 +112,14 @@ impl<T: ReadAt + ?Sized> ReadAt for Box<T> {
 
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         (**self).read_exact_at(buf, offset)
+    }
+
+    fn read_in_order(&self) -> Chunks<'_> {
+        (**self).read_in_order()
+    }
+
+    fn has_cheap_seeks(&self) -> bool {
+        (**self).has_cheap_seeks()
     }
 
     fn end_pass(&self) {

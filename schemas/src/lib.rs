@@ -20,6 +20,8 @@
 //! - [`secrets`]: the types of credentials, and the redaction of secrets from messages.
 //! - [`diagnose`], [`io`]: traits that let independent crates explain errors, report progress and
 //!   read bytes at an offset.
+//! - [`workers`], [`buffers`]: the number of threads that share one piece of work, and the memory
+//!   that they pass to each other.
 //! - [`file_watch`]: a re-export of the crate that guards against hung mounts. This crate does not
 //!   call it.
 //! - [`pb`]: the protobuf messages of etcd that etcdr uses, and the messages of the agent's admin
@@ -28,7 +30,8 @@
 //!
 //! Invariants:
 //!
-//! - This crate does no I/O, never waits, and uses neither a clock nor random numbers.
+//! - This crate does no I/O, never waits, and uses neither a clock nor random numbers. It asks the
+//!   system only for the number of cores.
 //! - Manifests, deletion log pages and `etcdr.json` have a format version. The version is read
 //!   first, so that an object in a newer format is reported as unsupported rather than corrupt.
 //!   Unknown fields in these objects and in holds are preserved, because an older version of etcdr
@@ -89,6 +92,7 @@ pub mod scenario;
 pub mod stream;
 
 pub mod backoff;
+pub mod buffers;
 pub mod diagnose;
 pub mod digest;
 pub mod escape;
@@ -97,6 +101,7 @@ pub mod key_text;
 pub mod message;
 pub mod secrets;
 pub mod units;
+pub mod workers;
 
 pub mod pb;
 

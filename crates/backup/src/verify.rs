@@ -1,8 +1,8 @@
 //! Verifies a snapshot or a file one level at a time, and stops at the first level that fails.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{io, thread};
 
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
@@ -21,7 +21,7 @@ use etcdr_schemas::report::{
 };
 use etcdr_schemas::{
     ClusterName, Diagnose, ExitCode, Message, NoProgress, Progress, ReadAt, Sha256Digest,
-    SnapshotId, Subcommand, message,
+    SnapshotId, Subcommand, message, workers,
 };
 pub use local_results::{remember, verified_snapshots};
 use tokio::task::spawn_blocking;
@@ -33,10 +33,6 @@ use crate::lookup::anomalies::{self, SnapshotAnomaly};
 mod local_results;
 pub mod restorable;
 pub(crate) mod source;
-
-/// The maximum number of threads that check a database. More threads would be limited by memory
-/// bandwidth.
-const MAX_CHECK_THREADS: usize = 4;
 
 /// The maximum number of unusable deletion log pages that are reported individually.
 const MAX_REPORTED_UNUSABLE_PAGES: usize = 10;
@@ -422,7 +418,7 @@ async fn read_snapshot_content(
     let expected = move |checked| Some(ExpectedChecksum { size, sha256, checked });
 
     let read = move || {
-        let mut chunks = snapshot_data.chunks();
+        let mut chunks = snapshot_data.audited_chunks();
         let by_reader = expected(HashVerifier::ByReader);
         let (mut content, database_verdict) = match level {
             Level::Semantic => semantic::examine_stream(
@@ -430,7 +426,7 @@ async fn read_snapshot_content(
                 by_reader,
                 &snapshot_data.random(),
                 Some(&manifest),
-                check_thread_count().into(),
+                workers::for_pages().into(),
                 scratch_dir.as_deref(),
                 &*progress,
             )?,
@@ -460,10 +456,6 @@ async fn read_snapshot_content(
     spawn_blocking(read).await?
 }
 
-fn check_thread_count() -> usize {
-    thread::available_parallelism().map_or(1, usize::from).min(MAX_CHECK_THREADS)
-}
-
 /// Runs level `structure` and, if requested, level `semantic` on a database.
 fn check_database(
     image: impl ReadAt,
@@ -471,7 +463,7 @@ fn check_database(
     manifest: Option<&Manifest>,
     progress: &dyn Progress,
 ) -> etcdr_restore_engine::Result<DatabaseVerdict> {
-    let workers = check_thread_count();
+    let workers = workers::for_pages();
     if options.level >= Level::Semantic {
         let budget = ScanBudget { table: semantic::MAX_KEY_TABLE_BYTES, ..workers.into() };
         let scratch_dir = options.scratch_dir.as_deref();

@@ -38,7 +38,7 @@ use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::units::format_point_time;
 use etcdr_schemas::{ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId};
 use etcdr_setup::Clock;
-use etcdr_setup::support::download_cache::with_short_cache;
+use etcdr_setup::support::download_cache::with_private_cache;
 use etcdr_setup::support::file_stamp::FileStamp;
 use etcdr_setup::support::stop::{StopFlag, StoppableProgress};
 use etcdr_setup::trust::memory::Memory;
@@ -251,7 +251,7 @@ pub async fn open_image(
     manifest: &Manifest,
     identities: &Identities,
 ) -> Result<OpenedSource, Error> {
-    let (repository, _planning) = with_short_cache(repository, &std::env::temp_dir());
+    let repository = with_private_cache(repository, &std::env::temp_dir());
     let image = repository.open_image(&manifest.image, identities).await?;
     let label = manifest.id.to_string();
     let reader = image.random();
@@ -264,6 +264,7 @@ pub async fn open_image(
     let source =
         spawn_blocking(move || RestoreSource::inspect(label, reader, Some(expected), false))
             .await??;
+    image.expect_single_pass();
 
     Ok(OpenedSource {
         taken_at: match manifest.kind {

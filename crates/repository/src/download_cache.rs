@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use etcdr_schemas::buffers::BufferPool;
 use tokio::runtime::Handle;
 
 use crate::bridge;
@@ -15,8 +16,9 @@ use crate::error::Result;
 /// verified before it is added and again after it is returned, and an invalid entry is downloaded
 /// again. The methods are called on blocking threads, possibly on several at once.
 pub trait DownloadCache: Send + Sync {
-    /// Returns the bytes that were stored under `key`, if the cache still has them.
-    fn get(&self, key: &str) -> Option<Bytes>;
+    /// Returns the bytes that were stored under `key`, if the cache still has them. It may take
+    /// their memory from `buffers`.
+    fn get(&self, key: &str, buffers: &BufferPool) -> Option<Bytes>;
 
     /// Returns `true` if [`Self::get`] would find `key`. This must not block.
     fn contains(&self, key: &str) -> bool;
@@ -32,6 +34,11 @@ pub trait DownloadCache: Send + Sync {
     /// Announces that the next entries belong to a database of up to `bytes`, for which the cache
     /// may have to leave room.
     fn expect_database(&self, _bytes: u64) {}
+
+    /// Returns `true` if the cache serves a single reader, which knows what it will read again.
+    fn is_private(&self) -> bool {
+        false
+    }
 
     /// Announces that the current entries will not be read again.
     fn clear(&self) {}
@@ -56,10 +63,19 @@ impl ObjectCache {
     }
 
     /// Returns the cached bytes of `range`, which the caller must verify.
-    pub(crate) async fn get(&self, range: &Range<u64>) -> Result<Option<Bytes>> {
-        let cache = Arc::clone(&self.cache);
+    pub(crate) async fn get(
+        &self,
+        range: &Range<u64>,
+        buffers: &BufferPool,
+    ) -> Result<Option<Bytes>> {
+        let (cache, buffers) = (Arc::clone(&self.cache), buffers.clone());
         let key = self.entry_key(range);
-        bridge::spawn_blocking(&Handle::current(), move || Ok(cache.get(&key))).join().await
+        let read = move || Ok(cache.get(&key, &buffers));
+        bridge::spawn_blocking(&Handle::current(), read).join().await
+    }
+
+    pub(crate) fn is_private(&self) -> bool {
+        self.cache.is_private()
     }
 
     /// Returns `true` if the cache has bytes for `range`.

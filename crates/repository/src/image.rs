@@ -8,22 +8,22 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
+use etcdr_schemas::buffers::BufferPool;
 use etcdr_schemas::manifest::{ChunkList, Codec, Compression, Encryption, Image};
-use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
+use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId, workers};
+use hashing_writer::StoredObjectChecksums;
 use object_store::path::Path;
-use opened::{OpenedSnapshotData, StoredSnapshotObject};
+use opened::OpenedSnapshotData;
 use random::RandomImage;
-use seal::{
-    EncodingPipeline, EncodingPipelineSetup, FrameBufferPools, PipelineInput,
-    StoredObjectChecksums, Tap,
-};
+use seal::{EncodingPipeline, EncodingPipelineSetup, FrameBufferPools, PipelineInput, Tap};
 use seek_table::FRAME_SIZE;
+use sequential::{ObjectCheck, VerifiedFrames};
 use spool::{Spool, UploadRoute};
+use stored::StoredSnapshotObject;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use crate::bridge::{self, BlockingTask, flatten_join_result};
-use crate::buffers::BufferPool;
 use crate::error::{Error, Result};
 use crate::keys::{Identities, Recipients};
 use crate::store::Store;
@@ -34,6 +34,8 @@ pub(crate) mod age_file;
 mod chunk_cache;
 mod chunk_digests;
 pub(crate) mod chunks;
+mod frames;
+pub(crate) mod hashing_writer;
 pub(crate) mod index;
 pub(crate) mod opened;
 pub(crate) mod pool;
@@ -43,6 +45,7 @@ pub(crate) mod seal;
 pub(crate) mod seek_table;
 pub(crate) mod sequential;
 pub(crate) mod spool;
+pub(crate) mod stored;
 
 /// The default zstd level, which keeps up with etcd's snapshot stream on two cores.
 pub(crate) const DEFAULT_LEVEL: i32 = 3;
@@ -66,7 +69,7 @@ impl SealOptions {
     /// cores.
     #[must_use]
     pub fn new(recipients: Option<Recipients>) -> Self {
-        let cores = std::thread::available_parallelism().map_or(2, usize::from);
+        let cores = workers::cores();
         Self { level: DEFAULT_LEVEL, recipients, workers: cores.clamp(2, 4), spool: None }
     }
 
@@ -379,9 +382,25 @@ impl SealedImage {
     /// The iterator blocks, so do not use it in async code. Its I/O errors wrap a [`crate::Error`].
     #[must_use]
     pub fn chunks(&self) -> PlainChunks {
+        self.verified_chunks(ObjectCheck::WithoutChunkChecksums)
+    }
+
+    /// Like [`Self::chunks`], but also confirms the manifest's SHA-256 of the stored object.
+    #[must_use]
+    pub fn audited_chunks(&self) -> PlainChunks {
+        self.verified_chunks(ObjectCheck::Always)
+    }
+
+    fn verified_chunks(&self, check: ObjectCheck) -> PlainChunks {
         let opened = Arc::clone(&self.opened_data);
-        let frames = std::iter::once_with(move || sequential::start_sequential_read(&opened));
+        let frames = std::iter::once_with(move || VerifiedFrames::start(opened, check));
         PlainChunks::new(Some(self.plain_size()), frames.flatten())
+    }
+
+    /// Announces that the data will be read only once more, so that nothing is kept for a later
+    /// pass. A download cache that other readers share is still filled.
+    pub fn expect_single_pass(&self) {
+        self.opened_data.stored_object.expect_single_pass();
     }
 
     /// Returns the SHA-256 of the snapshot file. If the manifest's value could not be decrypted,

@@ -69,8 +69,19 @@ pub(crate) fn is_known(bytes: &[u8], digest: Sha256Digest) -> bool {
     fingerprint.is_some_and(|fingerprint| fingerprint.matches(bytes))
 }
 
+/// Whether bytes may be checked again, so that it pays to remember their digest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Passes {
+    One,
+    Several,
+}
+
 /// Returns the SHA-256 of `bytes`. This is faster if it is `expected`, and was computed before.
-pub(crate) fn digest_expecting(bytes: &[u8], expected: Sha256Digest) -> Sha256Digest {
+pub(crate) fn digest_expecting(
+    bytes: &[u8],
+    expected: Sha256Digest,
+    passes: Passes,
+) -> Sha256Digest {
     if is_known(bytes, expected) {
         return expected;
     }
@@ -78,7 +89,7 @@ pub(crate) fn digest_expecting(bytes: &[u8], expected: Sha256Digest) -> Sha256Di
     let mut hasher = Hasher::default();
     hasher.update(bytes);
     let digest = hasher.finish();
-    if bytes.len() >= MIN_REMEMBERED_BYTES {
+    if passes == Passes::Several && bytes.len() >= MIN_REMEMBERED_BYTES {
         let mut fingerprint = Fingerprint::default();
         fingerprint.add(bytes);
         fingerprint.remember(digest);
@@ -94,8 +105,9 @@ mod tests {
     fn known_digest_hides_no_change_of_the_bytes() {
         let bytes: Vec<_> = (7u32..70_000).flat_map(u32::to_le_bytes).collect();
         let digest = Sha256Digest::of(&bytes);
+        assert_eq!(digest_expecting(&bytes, digest, Passes::One), digest);
         assert!(!is_known(&bytes, digest));
-        assert_eq!(digest_expecting(&bytes, digest), digest);
+        assert_eq!(digest_expecting(&bytes, digest, Passes::Several), digest);
         assert!(is_known(&bytes, digest));
 
         let last = bytes.len() - 1;
@@ -111,7 +123,11 @@ mod tests {
             fingerprint.remember(digest);
 
             for (case, changed) in flipped.iter().chain(&resized).enumerate() {
-                assert_eq!(digest_expecting(changed, digest), Sha256Digest::of(changed), "{case}");
+                assert_eq!(
+                    digest_expecting(changed, digest, Passes::Several),
+                    Sha256Digest::of(changed),
+                    "{case}"
+                );
                 assert!(!is_known(changed, digest) && is_known(&bytes, digest), "{case}");
             }
         }

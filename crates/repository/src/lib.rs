@@ -125,7 +125,6 @@ mod lost_info;
 mod repository;
 
 mod bridge;
-mod buffers;
 mod host_files;
 pub mod image;
 mod open;

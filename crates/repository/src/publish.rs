@@ -10,8 +10,8 @@ use tokio::runtime::Handle;
 
 use crate::catalog::RecentSnapshots;
 use crate::error::{Error, Result, StoreFault, WRITE_OPERATION};
-use crate::image::opened::StoredSnapshotObject;
 use crate::image::seal::Tap;
+use crate::image::stored::StoredSnapshotObject;
 use crate::image::{
     ImageUpload, ProvenImage, SealOptions, SnapshotDataInfo, StagedImage, StoredImage,
 };

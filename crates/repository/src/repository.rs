@@ -25,7 +25,6 @@ use crate::store::location::{Location, StoreKind, StoreOptions};
 use crate::store::objects::{self, VerifiedWrite, WriteCondition, read_small_object};
 use crate::store::overlap::{JobLimit, Overlap, Pace, Work};
 use crate::store::retry::{RetryPolicy, with_retries, with_timeout, with_transfer_retries};
-use crate::store::turn::Turn;
 use crate::store::unfinished::IncompleteUploadBackend;
 use crate::store::upload::{
     UploadPartReceiver, UploadPartSize, UploadPartWriter, upload_part_channel,
@@ -522,19 +521,6 @@ impl Repository {
         let store = self.writable_store().await?;
         let condition = self.write_condition();
         objects::create(store, key, bytes, &self.retry_policy, condition).await
-    }
-
-    /// Like [`Repository::create_object`]. Only the write waits for `turn`, which is passed on as
-    /// soon as the storage backend has acknowledged it.
-    pub(crate) async fn create_object_in_turn(
-        &self,
-        key: &Path,
-        bytes: &Bytes,
-        turn: &mut Turn,
-    ) -> Result<VerifiedWrite> {
-        let store = self.writable_store().await?;
-        let condition = self.write_condition();
-        objects::create_in_turn(store, key, bytes, &self.retry_policy, condition, turn).await
     }
 
     /// Creates an object with a conditional write, without first checking whether it exists.

@@ -22,10 +22,9 @@ use tokio::sync::mpsc;
 
 use crate::bridge::{self, flatten_join_result};
 use crate::error::{Error, Result};
-use crate::image::opened::{
-    StoredSnapshotObject, build_age_header, decrypt_file_key, has_valid_mac, read_age_header,
-};
-use crate::image::seal::{HashingWriter, StoredObjectChecksums};
+use crate::image::hashing_writer::{HashingWriter, StoredObjectChecksums};
+use crate::image::opened::{build_age_header, decrypt_file_key, has_valid_mac, read_age_header};
+use crate::image::stored::StoredSnapshotObject;
 use crate::image::{ProvenImage, SnapshotDataInfo, StagedImage};
 use crate::keys::{Identities, Recipients};
 use crate::layout;

@@ -11,6 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
+use etcdr_schemas::buffers::BufferPool;
 use etcdr_schemas::stream::{
     MAX_HEADER_BYTES, MAX_SEGMENT_BYTES, STREAM_FORMAT, SegmentBody, SegmentHeader, SegmentKind,
     TimelineId, TimelineRecord,
@@ -25,13 +26,14 @@ use tokio::time::Instant;
 
 use crate::error::{Error, Result};
 use crate::keys::Identities;
-use crate::known_digests::digest_expecting;
+use crate::known_digests::{Passes, digest_expecting};
 use crate::records::{JsonRecord as _, none_if_missing, was_created};
 use crate::repository::Repository;
 use crate::scan::KeyPosition;
 use crate::sign::SignatureSubject;
+use crate::store::fetch::try_read_in_parts;
 use crate::store::retry::{with_retries, with_timeout};
-use crate::store::turn::Turn;
+use crate::store::window::MAX_WINDOW_BYTES;
 use crate::transfer::TransferError;
 use crate::{bridge, layout};
 
@@ -39,6 +41,9 @@ mod in_place;
 mod sealed;
 
 pub use sealed::{OpenSegment, PackedBlocks, SealedSegment};
+
+/// The size from which a segment is downloaded on several connections, if the link is fast.
+const MIN_SPLIT_SEGMENT_BYTES: u64 = 8 << 20;
 
 /// The maximum number of segments of one kind that are listed at once. This covers a year of
 /// merged segments at one per minute.
@@ -398,8 +403,7 @@ impl Repository {
     ///
     /// Returns the header, and `false` if a segment with the same first revision already existed
     /// and was kept. An existing segment is replaced if it is corrupt, or if it has the same
-    /// changes but is encrypted to outdated recipients. Nothing is written before `turn`, which may
-    /// be passed on once the segment is stored.
+    /// changes but is encrypted to outdated recipients.
     ///
     /// # Errors
     /// Returns [`TransferError`] if the source segment is corrupt, or was written to a repository
@@ -408,14 +412,13 @@ impl Repository {
         &self,
         source: &Self,
         segment: &ListedSegment,
-        turn: &mut Turn,
     ) -> std::result::Result<(SegmentHeader, bool), TransferError> {
         let (header, bytes, _) =
             source.read_whole_segment(segment).await.map_err(TransferError::Source)?;
 
         let written = async {
             self.check_segment_origin(segment, &header).await?;
-            if was_created(self.create_object_in_turn(&segment.key, &bytes, turn).await)? {
+            if was_created(self.create_object(&segment.key, &bytes).await)? {
                 return Ok(true);
             }
 
@@ -428,7 +431,6 @@ impl Repository {
                 }),
             };
             if must_replace {
-                turn.wait().await?;
                 self.put_object(&segment.key, &bytes).await?;
             }
             Ok(must_replace)
@@ -459,7 +461,7 @@ impl Repository {
         };
 
         let range = 0..segment.size;
-        if let Some(cached) = cache.get(&range).await?
+        if let Some(cached) = cache.get(&range, &BufferPool::new(0)).await?
             && let Ok(verified) = self.verify_whole_segment(segment, cached).await
         {
             return Ok(verified);
@@ -476,15 +478,28 @@ impl Repository {
         &self,
         segment: &ListedSegment,
     ) -> Result<(SegmentHeader, Bytes, usize)> {
-        let bytes = match &segment.contents {
-            Some(contents) => contents.clone(),
-            None => {
-                let started_at = Instant::now();
-                let bytes = self.read_small_object(&segment.key, MAX_SEGMENT_BYTES).await?;
-                self.download_window.record_download(bytes.len() as u64, started_at.elapsed());
-                bytes
+        if let Some(contents) = &segment.contents {
+            return self.verify_whole_segment(segment, contents.clone()).await;
+        }
+
+        // A rotation may replace the segment between two parts, so only a single request can
+        // show that it is corrupt.
+        if (MIN_SPLIT_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&segment.size)
+            && self.download_window.bytes() == MAX_WINDOW_BYTES
+        {
+            let (store, started_at) = (self.store.as_ref(), Instant::now());
+            let read = try_read_in_parts(store, &segment.key, segment.size, &self.retry_policy);
+            if let Some(bytes) = Box::pin(read).await {
+                self.download_window.record_download(segment.size, started_at.elapsed());
+                if let Ok(verified) = self.verify_whole_segment(segment, bytes).await {
+                    return Ok(verified);
+                }
             }
-        };
+        }
+
+        let started_at = Instant::now();
+        let bytes = self.read_small_object(&segment.key, MAX_SEGMENT_BYTES).await?;
+        self.download_window.record_download(bytes.len() as u64, started_at.elapsed());
         self.verify_whole_segment(segment, bytes).await
     }
 
@@ -579,7 +594,8 @@ impl Repository {
 fn has_intact_body(header: &SegmentHeader, bytes: &[u8], body_offset: usize) -> bool {
     let body = bytes.get(body_offset..).unwrap_or_default();
     let SegmentBody { stored_size, stored_sha256, .. } = &header.body;
-    body.len() as u64 == *stored_size && digest_expecting(body, *stored_sha256) == *stored_sha256
+    body.len() as u64 == *stored_size
+        && digest_expecting(body, *stored_sha256, Passes::Several) == *stored_sha256
 }
 
 // Timeline records, which define where each timeline starts (docs/format.md, "Timelines").

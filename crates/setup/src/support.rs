@@ -7,7 +7,6 @@ pub mod fan_out;
 pub mod file_stamp;
 pub mod go_yaml;
 pub mod key_prefix;
-pub mod memory;
 pub mod peer_addresses;
 pub mod schedule;
 pub mod skipped;

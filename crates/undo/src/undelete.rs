@@ -16,7 +16,6 @@ use std::collections::HashSet;
 
 use bytes::Bytes;
 use etcdr_schemas::report::UnreadRevisions;
-use etcdr_setup::support::memory::available_memory_bytes;
 
 mod adjustments;
 mod backups;
@@ -70,7 +69,8 @@ const MIN_OBJECT_BYTES_LIMIT: usize = 64 << 20;
 /// Returns the maximum size of the objects of one run. etcd often runs on the same host, so most
 /// of the available memory is left to it.
 fn max_object_bytes() -> usize {
-    let share = usize::try_from(available_memory_bytes().unwrap_or(0) / 4).unwrap_or(usize::MAX);
+    let share = usize::try_from(etcdr_restore_engine::memory::available_bytes().unwrap_or(0) / 4)
+        .unwrap_or(usize::MAX);
     share.max(MIN_OBJECT_BYTES_LIMIT)
 }
 

@@ -66,7 +66,7 @@ pub fn data_dir(
     wal_dir: Option<&Path>,
     progress: &dyn Progress,
 ) -> Result<DataDir> {
-    let workers = std::thread::available_parallelism().map_or(1, usize::from);
+    let workers = etcdr_schemas::workers::for_pages();
     check_data_dir(data_dir, wal_dir, |file| semantic::examine(file, None, workers, progress))
 }
 

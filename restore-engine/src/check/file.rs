@@ -13,9 +13,6 @@ use crate::findings;
 use crate::stream::intake::{DatabaseFileReceiver, DatabaseSink};
 use crate::stream::{ExpectedChecksum, FileFormat};
 
-/// The size of each read when a file is read sequentially.
-const READ_CHUNK_BYTES: usize = 1 << 20;
-
 /// The result of verifying a snapshot file.
 #[derive(Debug, Clone)]
 pub struct FileVerdict {
@@ -41,41 +38,13 @@ impl FileVerdict {
 /// # Errors
 /// Returns [`Error::Source`] or [`Error::Read`] if the file cannot be read.
 pub fn file<R: ReadAt>(image: R, level: Level, progress: &dyn Progress) -> Result<FileVerdict> {
-    let content = content(chunks_of(&image), None, progress)?;
+    let content = content(image.read_in_order(), None, progress)?;
     let is_intact = content.findings.iter().all(|finding| finding.severity < Severity::Damage);
     let structure = match level {
         Level::Structure | Level::Semantic if is_intact => Some(structure(&image, 1, progress)?),
         _ => None,
     };
     Ok(FileVerdict { content, structure })
-}
-
-/// Reads `image` from start to end in chunks.
-pub(crate) fn chunks_of(image: impl ReadAt) -> impl Iterator<Item = io::Result<Bytes>> {
-    ChunkReader { image, offset: 0 }
-}
-
-/// An iterator that reads a file sequentially in chunks.
-struct ChunkReader<R> {
-    image: R,
-    offset: u64,
-}
-
-impl<R: ReadAt> Iterator for ChunkReader<R> {
-    type Item = io::Result<Bytes>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let remaining = self.image.size().saturating_sub(self.offset);
-        let length = usize::try_from(remaining).unwrap_or(READ_CHUNK_BYTES).min(READ_CHUNK_BYTES);
-        if length == 0 {
-            return None;
-        }
-
-        let mut chunk = vec![0; length];
-        let result = self.image.read_exact_at(&mut chunk, self.offset);
-        self.offset += length as u64;
-        Some(result.map(|()| Bytes::from(chunk)))
-    }
 }
 
 // The `content` level, which checks the length and checksum of a file.

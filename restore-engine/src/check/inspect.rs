@@ -19,7 +19,7 @@ use etcdr_schemas::report::inspect::{
     Space,
 };
 use etcdr_schemas::report::{Finding, Level, Severity, StopReason};
-use etcdr_schemas::{ClusterId, MemberId, NoProgress, Progress, RaftIndex, ReadAt, Term};
+use etcdr_schemas::{ClusterId, MemberId, NoProgress, Progress, RaftIndex, ReadAt, Term, workers};
 use keys::{KeyPrefixInterner, LeafStats, LeafStatsVisitor};
 
 use super::data_dir::{self, MembershipChanges, unknown_member_finding};
@@ -40,8 +40,6 @@ use crate::{findings, stream};
 mod census;
 pub(crate) mod keys;
 
-/// The number of threads that read pages.
-const PAGE_READER_THREADS: usize = 2;
 /// The page size in bytes that is assumed if neither meta page has a plausible one.
 const DEFAULT_PAGE_SIZE: u32 = 4096;
 
@@ -207,7 +205,7 @@ fn check_and_collect_stats<R: ReadAt>(
 
     let check = check_with_observer(
         db,
-        PAGE_READER_THREADS,
+        workers::for_pages(),
         progress,
         &visitor,
         &mut consume_leaves,

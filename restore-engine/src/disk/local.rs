@@ -17,7 +17,7 @@ use rustix::fs::{AtFlags, CWD, FlockOperation, StatxFlags};
 use rustix::io::Errno;
 
 use super::cipher::TemporaryKey;
-use crate::{Error, Result};
+use crate::{Error, Result, memory};
 
 /// A local file with a fixed size that supports random-access reads.
 #[derive(Debug)]
@@ -26,6 +26,7 @@ pub struct LocalFile {
     size: u64,
     /// The key of an encrypted temporary file.
     key: Option<TemporaryKey>,
+    is_in_memory: bool,
 }
 
 impl LocalFile {
@@ -37,7 +38,13 @@ impl LocalFile {
         let to_error = |source| Error::Local { action: "open", path: PathBuf::from(path), source };
         let file = File::open(path).map_err(to_error)?;
         let size = file.metadata().map_err(to_error)?.len();
-        Ok(Self { file, size, key: None })
+        Ok(Self { file, size, key: None, is_in_memory: false })
+    }
+
+    /// Opens a file that this process has just written, and that may still be in the page cache.
+    pub(crate) fn open_just_written(path: &Path) -> Result<Self> {
+        let file = Self::open(path)?;
+        Ok(Self { is_in_memory: memory::can_cache_while_rewriting(file.size), ..file })
     }
 
     pub(super) fn with_key(self, key: Option<TemporaryKey>) -> Self {
@@ -61,6 +68,10 @@ impl ReadAt for LocalFile {
     fn read_exact_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_exact_at(buf, offset)?;
         self.key.map_or(Ok(()), |key| key.apply(buf, offset))
+    }
+
+    fn has_cheap_seeks(&self) -> bool {
+        self.is_in_memory
     }
 }
 

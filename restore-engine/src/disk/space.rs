@@ -108,15 +108,9 @@ impl TemporarySpace {
             [stat.f_bavail, stat.f_blocks].map(|it| it.saturating_mul(stat.f_frsize));
         // ramfs and some FUSE file systems report no size.
         let free = if total == 0 { u64::MAX } else { free };
-        let memory = self.sharing.is_in_memory.then(available_memory).flatten();
+        let memory = self.sharing.is_in_memory.then(crate::memory::available_bytes).flatten();
         Ok((memory.map_or(free, |memory| memory.min(free)), total))
     }
-}
-
-fn available_memory() -> Option<u64> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let value = text.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
-    value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
 #[cfg(test)]

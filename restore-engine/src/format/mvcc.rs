@@ -245,6 +245,9 @@ impl CrcCombiner {
 
     /// Returns the checksum of the bytes of `first` followed by the bytes of `second`.
     pub(crate) fn combine(&self, first: RunningCrc, second: RunningCrc) -> RunningCrc {
+        if second == RunningCrc::default() {
+            return first;
+        }
         let crc = multiply_polynomials(self.shift_factor(second.len), first.crc) ^ second.crc;
         RunningCrc { crc, len: first.len.saturating_add(second.len) }
     }

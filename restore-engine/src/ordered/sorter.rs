@@ -43,8 +43,8 @@ impl SortLimits {
     }
 
     /// Splits `leaves` into small batches, of which several fit in memory. That costs no further
-    /// pass if the leaves are in file order.
-    pub(super) fn batches_in_file_order(self, leaves: &[Leaf]) -> impl Iterator<Item = &[Leaf]> {
+    /// pass if the leaves are in file order or in memory.
+    pub(super) fn small_batches(self, leaves: &[Leaf]) -> impl Iterator<Item = &[Leaf]> {
         split_leaves(leaves, self.buffers / 16)
     }
 }

@@ -9,6 +9,7 @@ use etcdr_schemas::NoProgress;
 use proptest::prelude::*;
 
 use super::*;
+use crate::disk::local_copy::LocalCopy;
 use crate::disk::temporary::TemporaryKey;
 use crate::format::bolt::page::{BRANCH, ELEMENT, HEADER, Header};
 use crate::format::bolt::writer::Writer;
@@ -106,14 +107,16 @@ proptest! {
         seed: u64,
         up_to in 0i64..140,
         wanted_one_in in 1u32..4,
-        (has_index, has_dir, is_encrypted) in any::<(bool, bool, bool)>(),
+        (has_index, has_dir, is_encrypted, has_copy) in any::<(bool, bool, bool, bool)>(),
     ) {
         let dir = tempfile::tempdir().unwrap();
         let mut output = crate::outfile::OutFile::create(&dir.path().join("out")).unwrap();
         if is_encrypted {
             output = output.encrypted(TemporaryKey::new([1; 32]));
         }
-        let db = Db::open(scatter(database(&sizes), seed)).unwrap();
+        let copy = has_copy.then(|| TemporaryFile::create(dir.path(), None).unwrap());
+        let source = LocalCopy::new(scatter(database(&sizes), seed), copy);
+        let db = Db::open(source).unwrap();
         let db = if has_dir { db.with_scratch_for(&output) } else { db };
         let mut indexed = IndexedDb::read(&db, Revision(up_to), &NoProgress).unwrap();
         prop_assert!(indexed.is_known_intact());
@@ -179,4 +182,31 @@ fn scattered_file_is_read_twice_and_sorted_in_a_shrinking_file() {
     // Half of the file is free, and the second pass skips it.
     assert!(file.1.load(Relaxed) <= file.size() * 8 / 5, "{:?} of {}", file.1, file.size());
     assert!(sizes[0] > 2_700_000 && sizes[1] < 1_410_000 && sizes[2] == 0, "{sizes:?}");
+}
+
+#[test]
+fn source_with_a_local_copy_is_read_once_and_not_sorted_in_a_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = CountedFile(scatter(database(&[900; 3000]), 7), 0.into());
+    let copy = TemporaryFile::create(dir.path(), None).unwrap();
+    let db =
+        Db::open(LocalCopy::new(&file, Some(copy))).unwrap().with_scratch_dir(Some(dir.path()));
+    file.1.store(0, Relaxed);
+    let mut indexed = IndexedDb::read(&db, Revision(i64::MAX), &NoProgress).unwrap();
+    indexed.limits = SMALL_LIMITS;
+
+    let leaves = indexed.list_leaves(&|_, _| true).unwrap().leaves;
+    assert!(indexed.create_sort_file(&leaves).is_none());
+    let totals = indexed.scan(&|_, _| true, &|_, _| false, &mut |_| Ok(()), &NoProgress).unwrap();
+    assert_eq!((totals.records, file.1.load(Relaxed)), (3000, file.size()));
+}
+
+#[test]
+fn no_copy_is_made_beside_an_encrypted_output_or_without_room() {
+    // `/tmp` may be in memory, where no copy is made either.
+    let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
+    let output = crate::outfile::OutFile::create(&dir.path().join("out")).unwrap();
+    assert!(!LocalCopy::beside(&output, vec![0], u64::MAX).has_file());
+    let output = output.encrypted(TemporaryKey::new([1; 32]));
+    assert!(!LocalCopy::beside(&output, vec![0], 0).has_file());
 }

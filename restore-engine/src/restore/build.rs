@@ -223,7 +223,8 @@ fn rewrite_source(
     // reach the disk.
     drop(staged);
 
-    let db = Db::open(LocalFile::open(scratch_path)?)?.with_scratch_dir(scratch_path.parent());
+    let db = Db::open(LocalFile::open_just_written(scratch_path)?)?
+        .with_scratch_dir(scratch_path.parent());
     let source = match indexer {
         Some(indexer) => indexer.finish(&db),
         None => IndexedDb::read(&db, ALL_REVISIONS, progress)?,

@@ -3,11 +3,10 @@
 use std::path::Path;
 
 use etcdr_schemas::report::{Finding, History, OfflineHash, Severity};
-use etcdr_schemas::{Progress, ReadAt, Sha256Digest};
+use etcdr_schemas::{Progress, ReadAt, Sha256Digest, workers};
 
 use super::rebuild::{self, MissingLeases, RecordChecksum};
 use super::staging::StagedMemberPaths;
-use crate::check::file::chunks_of;
 use crate::check::semantic::{self, DatabaseVerdict, Semantic, kinds};
 use crate::check::structure::{check, is_damage_beyond_freelist};
 use crate::disk::durable::NewFile;
@@ -20,10 +19,8 @@ use crate::format::{snap, wal};
 use crate::plan::Plan;
 use crate::stream::{ExpectedChecksum, HashVerifier};
 
-/// The resource limits for verification. Two threads keep up with a disk, and restore hosts are
-/// often short of memory.
-const VERIFY_SCAN_BUDGET: ScanBudget =
-    ScanBudget { workers: 2, answers: 1 << 20, table: semantic::MAX_KEY_TABLE_BYTES };
+/// The memory for the results of one request for pages. Restore hosts are often short of memory.
+const RESULT_BUDGET_BYTES: usize = 1 << 20;
 
 /// The result of verifying the database that all members start with.
 #[derive(Debug)]
@@ -101,9 +98,13 @@ fn examine_in_file_order(
     // The file has no checksum, so it need not be hashed.
     let checked = HashVerifier::ByWriter(History::All);
     let unhashed = ExpectedChecksum { size: file.size(), sha256: Sha256Digest::of(&[]), checked };
-    let chunks = chunks_of(file).map(|chunk| progress.go_on().and(chunk));
+    let chunks = file.read_in_order().map(|chunk| progress.go_on().and(chunk));
 
-    let budget = VERIFY_SCAN_BUDGET;
+    let budget = ScanBudget {
+        workers: workers::for_pages(),
+        answers: RESULT_BUDGET_BYTES,
+        table: semantic::MAX_KEY_TABLE_BYTES,
+    };
     let examined = read_ahead(chunks, 1, |chunks| {
         semantic::examine_stream(chunks, Some(unhashed), file, None, budget, scratch_dir, progress)
     });

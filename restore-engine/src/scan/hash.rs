@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use etcdr_schemas::report::OfflineHash;
-use etcdr_schemas::{ReadAt, Revision};
+use etcdr_schemas::{ReadAt, Revision, workers};
 
 use super::fingerprint::KeyFingerprint;
 use super::key_hash::{MultiPassHashKv, NEVER_COMPACTED, is_included_in_hash_kv};
@@ -25,8 +25,6 @@ use crate::format::facts::read_facts_and_key_bucket;
 use crate::format::mvcc::{RowKey, RunningCrc, key_of};
 use crate::{Error, Result};
 
-/// The number of threads used by functions that have no `workers` parameter.
-const DEFAULT_SCAN_WORKERS: usize = 2;
 /// The number of archived records that are processed as one batch.
 const ARCHIVED_RECORDS_PER_BATCH: usize = 1 << 14;
 
@@ -77,7 +75,7 @@ pub fn hash_kv_before_bump<R: ReadAt>(
 /// See [`hash_kv`].
 pub fn live_keys<R: ReadAt>(db: &Db<R>, at: Option<Revision>) -> Result<u64> {
     let range = KeyBucketRange::new(db, at)?;
-    Ok(KeyBucketScan::run(db, &range, DEFAULT_SCAN_WORKERS, true)?.live_keys())
+    Ok(KeyBucketScan::run(db, &range, workers::for_pages(), true)?.live_keys())
 }
 
 /// The totals over all records of the `key` bucket.
@@ -122,10 +120,10 @@ impl LiveRecordSet {
         };
 
         // The tables share the memory budget of a single scan.
-        let table_bytes = ScanBudget::from(DEFAULT_SCAN_WORKERS).table / marks.len();
+        let table_bytes = ScanBudget::from(workers::for_pages()).table / marks.len();
         let new_set = |marks: &LiveRecordLimits| {
             let keys = LastRecordTracker::new(NoopAnalyzer, *marks, table_bytes, scratch_dir);
-            Self(MultiPassHashKv::new(keys, scan_bounds, DEFAULT_SCAN_WORKERS))
+            Self(MultiPassHashKv::new(keys, scan_bounds, workers::for_pages()))
         };
         let mut sets: Vec<_> = marks.iter().map(new_set).collect();
 

@@ -198,9 +198,23 @@ impl<R: ReadAt> Rows<R> {
         choose: &Choose<'_, T>,
         take: &mut dyn FnMut(T),
     ) -> Result<Unread> {
+        self.select_buffered(MAX_BUFFERED_BYTES, choose, take)
+    }
+
+    /// Like [`Self::select_readable`], with the caller's limit for the values that wait for earlier
+    /// ones. Each time that they reach it, a scattered database takes another pass.
+    ///
+    /// # Errors
+    /// See [`Self::select_readable`].
+    pub fn select_buffered<T: Send>(
+        &self,
+        buffer_bytes: usize,
+        choose: &Choose<'_, T>,
+        take: &mut dyn FnMut(T),
+    ) -> Result<Unread> {
         let up_to =
             self.archived_changes.as_ref().map_or(Revision(i64::MAX), |changes| changes.up_to);
-        let budget = ScanBudget { answers: MAX_BUFFERED_BYTES, ..self.workers.into() };
+        let budget = ScanBudget { answers: buffer_bytes, ..self.workers.into() };
         let mut unread = Vec::<UnreadRevisions>::new();
         let mut last_read = Revision(1);
         let select_record = |row_key, kv: &KeyValue<'_>| {

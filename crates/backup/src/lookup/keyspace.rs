@@ -34,9 +34,6 @@ pub use reader::{KnownDeletions, Reader, Record, Selected, Summary};
 pub use saved_keys::find_saved_encryption_configs;
 pub use search::{KeyMatches, Values, read_labeled_keys, resolve_kinds};
 
-/// The maximum number of reader threads. Each holds one frame of snapshot data, both compressed and
-/// decompressed.
-const MAX_READER_THREADS: usize = 4;
 /// The default limit of the memory for the selected keys and what is kept of their values.
 const MAX_SELECTED_BYTES: usize = 256 << 20;
 
@@ -281,8 +278,7 @@ impl Keyspace {
 
     /// Opens the MVCC records, for code that needs the history of the keys. This function blocks.
     pub fn open_mvcc_records(&self) -> etcdr_restore_engine::Result<Rows<Database>> {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let workers = cores.min(MAX_READER_THREADS);
+        let workers = etcdr_schemas::workers::for_pages();
         let rows = Rows::open((self.open_database)(), self.archived_changes.clone(), workers)?;
         Ok(rows.with_progress(Arc::clone(&self.progress)))
     }

@@ -10,7 +10,6 @@ use etcdr_restore_engine::plan::SLACK_PER_MEMBER;
 use etcdr_restore_engine::restore::free_space;
 use etcdr_schemas::manifest::Manifest;
 use etcdr_schemas::units::format_bytes;
-use etcdr_setup::support::memory::available_memory_bytes;
 
 use super::abort::ScenarioAbort;
 use super::defects::Defect;
@@ -148,7 +147,7 @@ impl HostResources {
         Self {
             free_disk_bytes: free_space(sandbox).unwrap_or(u64::MAX),
             reserved_disk_bytes: bytes_reserved_for_live_members(sandbox),
-            free_memory_bytes: available_memory_bytes(),
+            free_memory_bytes: etcdr_restore_engine::memory::available_bytes(),
         }
     }
 }

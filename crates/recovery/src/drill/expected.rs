@@ -14,10 +14,8 @@ use etcdr_restore_engine::{Result, scan, semantic};
 use etcdr_schemas::manifest::HashKv;
 use etcdr_schemas::report::inspect::{Form, Prefixes};
 use etcdr_schemas::report::{Contents, OfflineHash};
-use etcdr_schemas::{NoProgress, Progress, ReadAt};
+use etcdr_schemas::{NoProgress, Progress, ReadAt, workers};
 
-/// The number of threads that scan a database.
-const DB_SCAN_THREADS: usize = 2;
 /// The maximum number of prefixes whose key counts are compared.
 const MAX_COMPARED_PREFIXES: usize = 20;
 /// The number of path segments in a prefix, as in `/registry/pods/`.
@@ -41,12 +39,12 @@ pub(super) fn read_leases_and_auth(image: impl ReadAt) -> Result<Records> {
 /// Computes the HashKV of a restored database at the revisions recorded in `saved`.
 pub(super) fn compute_hash_kv(db: &Path, saved: &HashKv) -> Result<OfflineHash> {
     let db = Db::open(LocalFile::open(db)?)?.with_scratch_dir(db.parent());
-    scan::hash_kv_before_bump(&db, saved.revision, saved.compact_revision, DB_SCAN_THREADS)
+    scan::hash_kv_before_bump(&db, saved.revision, saved.compact_revision, workers::for_pages())
 }
 
 /// Opens the records of a restored database.
 pub(super) fn open_records(db: &Path) -> Result<scan::Rows<LocalFile>> {
-    scan::Rows::open(LocalFile::open(db)?, None, DB_SCAN_THREADS)
+    scan::Rows::open(LocalFile::open(db)?, None, workers::for_pages())
 }
 
 /// Counts the live keys by prefix. The result has no prefixes if the scan could only estimate the
@@ -90,7 +88,7 @@ fn key_counts_per_prefix(prefixes: &Prefixes) -> Vec<(String, u64)> {
 pub(super) fn count_undecodable_values(db: &Path) -> Result<Option<u64>> {
     let file = LocalFile::open(db)?;
     let examined =
-        semantic::examine_with(&file, None, DB_SCAN_THREADS.into(), db.parent(), &NoProgress)?;
+        semantic::examine_with(&file, None, workers::for_pages().into(), db.parent(), &NoProgress)?;
 
     let contents = examined.semantic.and_then(|semantic| semantic.contents);
     let count_unknown = |contents: &Contents| {

@@ -5,58 +5,48 @@ use etcdr_schemas::Sha256Digest;
 use crate::hashing::Hasher;
 use crate::known_digests::Fingerprint;
 
-/// The number of equal parts in which a chunk is hashed. Only one part is buffered.
-const PARTS_PER_CHUNK: usize = 8;
-
 /// The digests of the complete chunks, and the state of the next one.
 #[derive(Default)]
 pub(super) struct ChunkDigests {
-    part_bytes: usize,
-    partial_part: Vec<u8>,
-    hashed_parts: usize,
+    chunk_bytes: usize,
+    hashed_bytes: usize,
     hasher: Hasher,
     fingerprint: Fingerprint,
     digests: Vec<Sha256Digest>,
 }
 
 impl ChunkDigests {
-    /// Creates a hasher for chunks of `chunk_bytes`, which must be a multiple of eight.
     pub(super) fn new(chunk_bytes: usize) -> Self {
-        Self { part_bytes: chunk_bytes / PARTS_PER_CHUNK, ..Self::default() }
+        Self { chunk_bytes, ..Self::default() }
     }
 
+    /// Hashes the next bytes. Each call adds a tag to the fingerprint, so pass large parts.
     pub(super) fn update(&mut self, mut bytes: &[u8]) {
-        while let Some(end) = bytes.split_off(..self.part_bytes - self.partial_part.len()) {
-            self.partial_part.extend_from_slice(end);
-            self.hash_part();
-            if self.hashed_parts == PARTS_PER_CHUNK {
+        while !bytes.is_empty() {
+            let part;
+            (part, bytes) = bytes.split_at(bytes.len().min(self.chunk_bytes - self.hashed_bytes));
+            self.hasher.update(part);
+            self.fingerprint.add(part);
+            self.hashed_bytes += part.len();
+            if self.hashed_bytes == self.chunk_bytes {
                 self.finish_chunk();
             }
         }
-        self.partial_part.extend_from_slice(bytes);
     }
 
     /// Returns the digests in order, including that of a shorter last chunk.
     pub(super) fn finish(mut self) -> Vec<Sha256Digest> {
-        if self.hashed_parts > 0 || !self.partial_part.is_empty() {
-            self.hash_part();
+        if self.hashed_bytes > 0 {
             self.finish_chunk();
         }
         self.digests
-    }
-
-    fn hash_part(&mut self) {
-        self.hasher.update(&self.partial_part);
-        self.fingerprint.add(&self.partial_part);
-        self.partial_part.clear();
-        self.hashed_parts += 1;
     }
 
     fn finish_chunk(&mut self) {
         let digest = std::mem::take(&mut self.hasher).finish();
         std::mem::take(&mut self.fingerprint).remember(digest);
         self.digests.push(digest);
-        self.hashed_parts = 0;
+        self.hashed_bytes = 0;
     }
 }
 

@@ -14,7 +14,7 @@ use etcdr_schemas::manifest::{ChunkList, Image};
 use crate::error::{Error, Result};
 use crate::image::age_file::{AgeHeaderError, MAX_AGE_HEADER_BYTES, age_header_len};
 use crate::image::chunk_digests::ChunkDigests;
-use crate::known_digests::digest_expecting;
+use crate::known_digests::{Passes, digest_expecting};
 
 /// The chunk size that this version writes. The header and the last chunk may be smaller.
 pub(super) const DATA_CHUNK_BYTES: u32 = 4 << 20;
@@ -226,7 +226,13 @@ impl ChunkChecksumList {
 
     /// Verifies `bytes`, which were fetched from `range`, against the chunk checksums. `key`
     /// identifies the object in errors.
-    pub(crate) fn verify(&self, key: &str, range: &Range<u64>, bytes: &[u8]) -> Result<()> {
+    pub(crate) fn verify(
+        &self,
+        key: &str,
+        range: &Range<u64>,
+        bytes: &[u8],
+        passes: Passes,
+    ) -> Result<()> {
         let missing = || Error::damaged(key, "it has more chunks than checksums");
         let mut offset = range.start;
         let mut rest = bytes;
@@ -237,7 +243,7 @@ impl ChunkChecksumList {
             let (chunk_bytes, remaining) = rest.split_at(size.min(rest.len()));
             let expected =
                 *self.digests.get(self.layout.digest_index(&chunk)).ok_or_else(missing)?;
-            let found = digest_expecting(chunk_bytes, expected);
+            let found = digest_expecting(chunk_bytes, expected, passes);
             if expected != found {
                 return Err(Error::DigestMismatch {
                     key: key.to_owned(),
@@ -366,13 +372,13 @@ mod tests {
                     let indices =
                         usize::try_from(range.start).unwrap()..usize::try_from(offset).unwrap();
                     let bytes = &stored[indices];
-                    chunk_list.verify("k", &range, bytes).unwrap();
+                    chunk_list.verify("k", &range, bytes, Passes::Several).unwrap();
                     for flipped_index in [0, bytes.len() / 2, bytes.len() - 1] {
                         let mut corrupt = bytes.to_vec();
                         corrupt[flipped_index] ^= 1;
-                        assert!(chunk_list.verify("k", &range, &corrupt).is_err());
+                        assert!(chunk_list.verify("k", &range, &corrupt, Passes::Several).is_err());
                     }
-                    assert!(chunk_list.verify("k", &range, &bytes[1..]).is_err());
+                    assert!(chunk_list.verify("k", &range, &bytes[1..], Passes::Several).is_err());
                     for offset in [range.start, range.end - 1] {
                         assert_eq!(chunk_list.layout().fetch_range_at(offset), range);
                     }

@@ -5,8 +5,6 @@
 //! `docs/format.md` for the layout.
 
 use std::io::{Read, Seek as _, SeekFrom};
-use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use super::opened::OpenedSnapshotData;
 use super::seek_table::{FRAME_SIZE, HASH_STATES_BYTES, HASH_STATES_HEADER};
@@ -137,14 +135,12 @@ pub(super) fn read_key_index(
 ) -> Option<()> {
     let frames = opened.seek_table.frames();
     let last_full_frame = frames.iter().rposition(|frame| frame.plain_size == FRAME_SIZE)? + 1;
-    let read_ahead = Arc::new(AtomicU64::new(READ_AHEAD_BYTES));
-    let mut reader = opened.open_compressed_reader(read_ahead).ok()?;
+    let mut reader = opened.open_compressed_reader(Vec::new(), READ_AHEAD_BYTES).ok()?;
 
     let packed = concat_index_parts(last_full_frame, |number| {
-        let (frame, preceding) = frames.get(..number)?.split_last()?;
-        let offset = preceding.iter().map(|frame| u64::from(frame.compressed_size)).sum();
-        reader.seek(SeekFrom::Start(offset)).ok()?;
-        read_index_part((&mut reader).take(frame.compressed_size.into()))
+        let frame = opened.compressed_range(number.checked_sub(1)?).ok()?;
+        reader.seek(SeekFrom::Start(frame.start)).ok()?;
+        read_index_part((&mut reader).take(frame.end - frame.start))
     })?;
     decompress_blocks(&packed, opened.manifest_image.plain_size, visit)
 }

@@ -1,30 +1,29 @@
-//! The state and readers shared by all reads of snapshot data: header, seek table and stored bytes.
+//! The state and readers shared by all reads of snapshot data: header, file key and seek table.
 
 use std::io::{self, BufRead, Read, Seek, SeekFrom};
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use age::stream::StreamReader;
+use age::{DecryptError, Decryptor, Identity};
 use bytes::Bytes;
 use etcdr_schemas::Sha256Digest;
 use etcdr_schemas::manifest::{Compression, Encryption, Image};
-use futures_util::stream::{self, BoxStream, StreamExt};
+use futures_util::stream::BoxStream;
 use tokio::runtime::Handle;
 
 use super::age_file::{
     AgeFileReader, AgeHeaderError, MAX_AGE_HEADER_BYTES, NONCE_BYTES, age_header_len,
     copy_leading_bytes, encrypted_range,
 };
-use super::chunk_cache::{CachedChunk, ChunkCache, ChunkCell, MIN_CACHED_CHUNKS};
-use super::chunks::{ChunkChecksumList, ChunkLayout};
+use super::chunks::ChunkChecksumList;
+use super::stored::StoredSnapshotObject;
 use crate::bridge;
-use crate::download_cache::ObjectCache;
 use crate::error::{Error, Result};
 use crate::image::seek_table::{ExpectedFrameLayout, FOOTER_BYTES, MAX_FRAME_SIZE, SeekTable};
 use crate::keys::{AgeFileKey, Identities, Recipients};
+use crate::known_digests::Passes;
 use crate::store::fetch::RangeReader;
-use crate::store::window::{AbortGuard, RunningDownload, download_in_order, spawn_download};
 
 /// The size of one request at the end of the object. It fits the seek table of an 8 GiB database.
 const SEEK_TABLE_READ_BYTES: u64 = 128 << 10;
@@ -35,13 +34,16 @@ pub(crate) struct OpenedSnapshotData {
     pub(crate) stored_object: StoredSnapshotObject,
     /// The manifest's description of the snapshot data.
     pub(crate) manifest_image: Image,
-    pub(crate) identities: Identities,
+    /// The key of the age file. It is unwrapped only once, because that may need a touch.
+    file_key: Option<AgeFileKey>,
     /// The age header, which is empty if the data is not encrypted.
-    pub(crate) age_header: Bytes,
+    age_header: Bytes,
     /// The nonce after the age header, or empty. Each new reader starts by reading it, which would
     /// otherwise take another download of the first chunk.
     age_nonce: Bytes,
     pub(crate) seek_table: SeekTable,
+    /// The offset of each frame in the compressed data.
+    frame_offsets: Vec<u64>,
     /// The uncompressed size of every frame except the last, in bytes.
     pub(crate) frame_size: u32,
     pub(crate) runtime: Handle,
@@ -84,7 +86,7 @@ impl OpenedSnapshotData {
         let end = (header_range.end + NONCE_BYTES as u64).min(object.size());
         let mut age_header = object.read_range(0..end).await?;
         let age_nonce = age_header.split_off(age_header.len().saturating_sub(NONCE_BYTES));
-        checksums.verify(&image.key, &header_range, &age_header)?;
+        checksums.verify(&image.key, &header_range, &age_header, Passes::One)?;
 
         let stored_object = StoredSnapshotObject::new(object, &image.key, None);
         Self::with_header(stored_object, image, identities, age_header, age_nonce).await
@@ -100,13 +102,20 @@ impl OpenedSnapshotData {
     ) -> Result<Self> {
         let handle = Handle::current();
         let frame_size = validated_frame_size(&image)?;
+        let mut file_key = None;
+        if let Some(encryption) = &image.codec.encryption {
+            let unwrapped = decrypt_file_key(&age_header, &image.key, encryption, &identities);
+            file_key = Some(Box::pin(unwrapped).await?);
+        }
+
         let mut opened = Self {
             stored_object,
             manifest_image: image,
-            identities,
+            file_key,
             age_header,
             age_nonce,
             seek_table: SeekTable::default(),
+            frame_offsets: Vec::new(),
             frame_size,
             runtime: handle.clone(),
             has_sha256_trailer: OnceLock::new(),
@@ -114,64 +123,69 @@ impl OpenedSnapshotData {
         };
         let task = bridge::spawn_blocking(&handle, move || {
             opened.seek_table = opened.read_seek_table()?;
+            let mut offset = 0u64;
+            for frame in opened.seek_table.frames() {
+                opened.frame_offsets.push(offset);
+                offset += u64::from(frame.compressed_size);
+            }
             Ok(opened)
         });
         task.join().await
     }
 
-    /// Returns a seekable reader for the decrypted, compressed data. `read_ahead` is the number of
-    /// stored bytes to fetch at a time.
+    /// Returns a seekable reader for the decrypted, compressed data. It takes the stored bytes from
+    /// `parts`, and fetches others `read_ahead` at a time.
     pub(crate) fn open_compressed_reader(
         &self,
-        read_ahead: Arc<AtomicU64>,
-    ) -> Result<CompressedDataReader<SeekableObjectReader>> {
-        let header_size = self.age_header.len() as u64;
-        let mut reader = SeekableObjectReader::new(
-            self.stored_object.clone(),
-            self.runtime.clone(),
-            header_size,
-            read_ahead,
-        );
-        reader.buffer = self.age_nonce.clone();
-        reader.buffer_offset = header_size;
-        CompressedDataReader::open(
-            &self.manifest_image,
-            &self.identities,
-            self.age_header.clone(),
-            reader,
-        )
+        mut parts: Vec<StoredPart>,
+        read_ahead: u64,
+    ) -> Result<CompressedDataReader<'_>> {
+        let position = self.age_header.len() as u64;
+        parts.push(StoredPart { offset: position, bytes: self.age_nonce.clone() });
+        let stored = SeekableObjectReader { opened: self, position, parts, read_ahead };
+        let Some(file_key) = &self.file_key else {
+            return Ok(CompressedDataReader::Unencrypted(stored));
+        };
+
+        let file = Decryptor::new_buffered(AgeFileReader::new(self.age_header.clone(), stored));
+        let key = &self.manifest_image.key;
+        match file.and_then(|file| file.decrypt([file_key as &dyn Identity].into_iter())) {
+            Ok(reader) => Ok(CompressedDataReader::Encrypted(Box::new(reader))),
+            Err(DecryptError::Io(error)) => Err(Error::from_io(key, error)),
+            Err(error) => Err(Error::damaged(key, format!("not a valid age file: {error}"))),
+        }
     }
 
-    /// Starts fetching the later chunks of the frame at `compressed_range`, so that a frame that
-    /// spans chunks takes one round trip.
-    pub(crate) fn prefetch_frame(&self, compressed_range: Range<u64>) {
-        let stored_range = if self.age_header.is_empty() {
-            compressed_range
-        } else {
-            encrypted_range(self.age_header.len() as u64, &compressed_range)
+    /// Returns the range of the frame at `index` in the compressed data.
+    pub(crate) fn compressed_range(&self, index: usize) -> Result<Range<u64>> {
+        let frame = self.frame_offsets.get(index).zip(self.seek_table.frames().get(index));
+        let Some((start, frame)) = frame else {
+            return Err(Error::damaged(
+                &self.manifest_image.key,
+                format!("frame {index} is missing"),
+            ));
         };
-        // The reader fetches the first chunk itself, unless its buffer already has that chunk.
-        self.stored_object.prefetch_range(stored_range, 1, &self.runtime);
+        Ok(*start..start + u64::from(frame.compressed_size))
+    }
+
+    /// Returns the stored bytes that are needed to read the frame at `index`.
+    pub(crate) fn stored_range(&self, index: usize) -> Result<Range<u64>> {
+        let mut range = self.compressed_range(index)?;
+        if self.file_key.is_some() {
+            range = encrypted_range(self.age_header.len() as u64, &range);
+        }
+        Ok(range.start..range.end.min(self.stored_object.size()))
     }
 
     /// Streams all stored bytes in order.
-    ///
-    /// Highly compressed data uses one fewer concurrent fetch. Its chunks take longer to
-    /// decompress, which gives the backend more time to deliver the next one.
     pub(crate) fn stream_stored_bytes(&self) -> BoxStream<'static, Result<Bytes>> {
-        let is_highly_compressed = self.manifest_image.plain_size / HIGH_COMPRESSION_RATIO
-            >= self.manifest_image.stored_size;
-        self.stored_object.stream_with_concurrency(
-            &self.runtime,
-            MIN_CONCURRENT_FETCHES - usize::from(is_highly_compressed),
-        )
+        self.stored_object.stream_for_decoding(&self.runtime, self.manifest_image.plain_size)
     }
 
     fn read_seek_table(&self) -> Result<SeekTable> {
         let image = &self.manifest_image;
         let to_error = |error| Error::from_io(&image.key, error);
-        let mut packed =
-            self.open_compressed_reader(Arc::new(AtomicU64::new(SEEK_TABLE_READ_BYTES)))?;
+        let mut packed = self.open_compressed_reader(Vec::new(), SEEK_TABLE_READ_BYTES)?;
 
         // In an age file, this seek authenticates the last age chunk and therefore the length.
         let compressed_size = packed.seek(SeekFrom::End(0)).map_err(to_error)?;
@@ -219,29 +233,12 @@ fn validated_frame_size(image: &Image) -> Result<u32> {
 // Readers for the layers of snapshot data, from the outside in: stored bytes, age, zstd frames.
 
 /// A reader for the compressed frames and the seek table, which decrypts them if necessary.
-pub(crate) enum CompressedDataReader<R> {
-    Encrypted(Box<StreamReader<AgeFileReader<R>>>),
-    Unencrypted(R),
+pub(crate) enum CompressedDataReader<'a> {
+    Encrypted(Box<StreamReader<AgeFileReader<SeekableObjectReader<'a>>>>),
+    Unencrypted(SeekableObjectReader<'a>),
 }
 
-impl<R: BufRead> CompressedDataReader<R> {
-    /// Opens the encryption layer of `image`, if it has one. `stored` must be positioned after
-    /// `header`, which has already been size-checked and is empty for unencrypted data.
-    pub(crate) fn open(
-        image: &Image,
-        identities: &Identities,
-        header: Bytes,
-        stored: R,
-    ) -> Result<Self> {
-        let Some(Encryption::Age { recipients }) = &image.codec.encryption else {
-            return Ok(Self::Unencrypted(stored));
-        };
-        let file = AgeFileReader::new(header, stored);
-        Ok(Self::Encrypted(Box::new(identities.decrypt(file, &image.key, recipients)?)))
-    }
-}
-
-impl<R: Read> Read for CompressedDataReader<R> {
+impl Read for CompressedDataReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         match self {
             Self::Encrypted(reader) => reader.read(buf),
@@ -250,7 +247,7 @@ impl<R: Read> Read for CompressedDataReader<R> {
     }
 }
 
-impl<R: Read + Seek> Seek for CompressedDataReader<R> {
+impl Seek for CompressedDataReader<'_> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         match self {
             Self::Encrypted(reader) => reader.seek(to),
@@ -259,60 +256,57 @@ impl<R: Read + Seek> Seek for CompressedDataReader<R> {
     }
 }
 
-/// A blocking, seekable reader for a stored object, with one read-ahead buffer.
-pub(crate) struct SeekableObjectReader {
-    stored_object: StoredSnapshotObject,
-    runtime: Handle,
-    position: u64,
-    buffer: Bytes,
-    buffer_offset: u64,
-    read_ahead_bytes: Arc<AtomicU64>,
+/// Some of the stored bytes.
+#[derive(Clone)]
+pub(crate) struct StoredPart {
+    pub(crate) offset: u64,
+    pub(crate) bytes: Bytes,
 }
 
-impl SeekableObjectReader {
-    /// Creates a reader that starts at `position`.
-    ///
-    /// `read_ahead_bytes` is the number of bytes to fetch when a read misses the buffer. It is
-    /// shared, so that it can be changed while the reader is wrapped in other readers.
-    pub(crate) fn new(
-        stored_object: StoredSnapshotObject,
-        runtime: Handle,
-        position: u64,
-        read_ahead_bytes: Arc<AtomicU64>,
-    ) -> Self {
-        Self {
-            stored_object,
-            runtime,
-            position,
-            buffer: Bytes::new(),
-            buffer_offset: 0,
-            read_ahead_bytes,
-        }
+impl StoredPart {
+    pub(crate) const fn end(&self) -> u64 {
+        self.offset + self.bytes.len() as u64
     }
+}
 
-    /// Returns the bytes of the buffer from the current position onward.
+/// A blocking, seekable reader for a stored object.
+pub(crate) struct SeekableObjectReader<'a> {
+    opened: &'a OpenedSnapshotData,
+    position: u64,
+    /// The bytes that are at hand.
+    parts: Vec<StoredPart>,
+    /// The number of bytes to fetch when no part has the position.
+    read_ahead: u64,
+}
+
+impl SeekableObjectReader<'_> {
+    /// Returns the bytes of a part from the current position onward.
     fn buffered(&self) -> &[u8] {
-        let skip = self.position.checked_sub(self.buffer_offset);
-        let skip = skip.and_then(|skip| usize::try_from(skip).ok()).unwrap_or(usize::MAX);
-        self.buffer.get(skip..).unwrap_or_default()
+        for part in &self.parts {
+            if (part.offset..part.end()).contains(&self.position) {
+                let skip = usize::try_from(self.position - part.offset).unwrap_or(usize::MAX);
+                return part.bytes.get(skip..).unwrap_or_default();
+            }
+        }
+        &[]
     }
 
-    fn refill_buffer(&mut self) -> Result<()> {
-        let stored = self.stored_object.clone();
-        let position = self.position;
-        let read_ahead = self.read_ahead_bytes.load(Ordering::Relaxed).max(1);
-        // Free the old buffer first, so that two buffers are never in memory at once.
-        self.buffer = Bytes::new();
+    fn fetch(&mut self) -> Result<()> {
+        let stored = self.opened.stored_object.clone();
+        let (position, read_ahead) = (self.position, self.read_ahead.max(1));
+        // Free the old parts first, so that they are not in memory beside the new one.
+        self.parts.clear();
         let fetch = async move { stored.fetch_range_containing(position, read_ahead).await };
-        (self.buffer_offset, self.buffer) = bridge::block_on(&self.runtime, fetch)?;
+        let (offset, bytes) = bridge::block_on(&self.opened.runtime, fetch)?;
+        self.parts.push(StoredPart { offset, bytes });
         Ok(())
     }
 }
 
-impl BufRead for SeekableObjectReader {
+impl BufRead for SeekableObjectReader<'_> {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if self.buffered().is_empty() && self.position < self.stored_object.size() {
-            self.refill_buffer().map_err(Error::into_io)?;
+        if self.buffered().is_empty() && self.position < self.opened.stored_object.size() {
+            self.fetch().map_err(Error::into_io)?;
         }
         Ok(self.buffered())
     }
@@ -322,7 +316,7 @@ impl BufRead for SeekableObjectReader {
     }
 }
 
-impl Read for SeekableObjectReader {
+impl Read for SeekableObjectReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let count = copy_leading_bytes(self.fill_buf()?, buf);
         self.consume(count);
@@ -330,351 +324,15 @@ impl Read for SeekableObjectReader {
     }
 }
 
-impl Seek for SeekableObjectReader {
+impl Seek for SeekableObjectReader<'_> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let target = match to {
             SeekFrom::Start(offset) => Some(offset),
-            SeekFrom::End(delta) => self.stored_object.size().checked_add_signed(delta),
+            SeekFrom::End(delta) => self.opened.stored_object.size().checked_add_signed(delta),
             SeekFrom::Current(delta) => self.position.checked_add_signed(delta),
         };
         self.position = target.ok_or(io::ErrorKind::InvalidInput)?;
         Ok(self.position)
-    }
-}
-
-// Decompression of single frames, bounded by the sizes in a validated seek table.
-
-/// Decompresses single frames and checks their sizes against the seek table.
-pub(crate) struct FrameDecompressor(zstd::bulk::Decompressor<'static>);
-
-impl FrameDecompressor {
-    pub(crate) fn new() -> Result<Self> {
-        zstd::bulk::Decompressor::new().map(Self).map_err(Error::Compress)
-    }
-
-    /// Decompresses `packed` into `out`, replacing its contents. Fails unless the result has
-    /// exactly `plain_size` bytes.
-    ///
-    /// zstd never writes beyond the capacity of `out`, which comes from a validated seek table.
-    pub(crate) fn decompress(
-        &mut self,
-        key: &str,
-        packed: &[u8],
-        plain_size: u32,
-        out: &mut Vec<u8>,
-    ) -> Result<()> {
-        out.clear();
-        out.reserve_exact(plain_size as usize);
-        let result = self.0.decompress_to_buffer(packed, out);
-        result
-            .map_err(|error| Error::damaged(key, format!("cannot decompress a frame: {error}")))?;
-        if out.len() == plain_size as usize {
-            return Ok(());
-        }
-        let reason = format!(
-            "a frame decompressed to {} bytes instead of the expected {plain_size}",
-            out.len()
-        );
-        Err(Error::damaged(key, reason))
-    }
-}
-
-// The stored bytes of snapshot data. If the manifest has chunk checksums, each chunk is verified
-// before any of its bytes are returned.
-
-/// The number of chunks that a sequential read fetches and hashes concurrently, unless the download
-/// window allows more.
-const MIN_CONCURRENT_FETCHES: usize = 3;
-
-/// The compression ratio at or above which snapshot data counts as highly compressed.
-const HIGH_COMPRESSION_RATIO: u64 = 8;
-
-/// The maximum total size of an object's cached and requested chunks if the download window adapts.
-/// The buffers of the connections take about another 20 MiB.
-const MAX_BUFFERED_BYTES: u64 = 48 << 20;
-
-/// Verified, cached access to the stored bytes of snapshot data. Clones are cheap and share the
-/// cache.
-#[derive(Clone)]
-pub(crate) struct StoredSnapshotObject {
-    range_reader: RangeReader,
-    /// The source of verified chunks, or `None` if the chunk checksums are not available.
-    chunk_fetcher: Option<ChunkFetcher>,
-    chunk_cache: Arc<Mutex<ChunkCache>>,
-    prefetch_enabled: Arc<AtomicBool>,
-}
-
-impl StoredSnapshotObject {
-    /// Wraps `range_reader`. `key` identifies the snapshot data in errors.
-    pub(crate) fn new(
-        range_reader: RangeReader,
-        key: &str,
-        chunk_checksums: Option<ChunkChecksumList>,
-    ) -> Self {
-        let max_chunks = chunk_checksums
-            .as_ref()
-            .filter(|_| range_reader.window().is_adaptive())
-            .and_then(|list| usize::try_from(MAX_BUFFERED_BYTES / list.layout().chunk_bytes()).ok())
-            .unwrap_or(MIN_CACHED_CHUNKS);
-        let chunk_fetcher = chunk_checksums.map(|checksums| ChunkFetcher {
-            range_reader: range_reader.clone(),
-            key: key.into(),
-            checksums,
-            download_cache: None,
-            local_streak: Arc::default(),
-            downloaded_ahead: Arc::default(),
-        });
-        Self {
-            range_reader,
-            chunk_fetcher,
-            chunk_cache: Arc::new(Mutex::new(ChunkCache::new(max_chunks))),
-            prefetch_enabled: Arc::new(true.into()),
-        }
-    }
-
-    /// Looks up each chunk in `download_cache` before downloading it.
-    pub(crate) fn with_download_cache(mut self, download_cache: Option<ObjectCache>) -> Self {
-        if let Some(fetcher) = &mut self.chunk_fetcher {
-            fetcher.download_cache = download_cache;
-        }
-        self
-    }
-
-    pub(crate) fn set_prefetch(&self, enabled: bool) {
-        self.prefetch_enabled.store(enabled, Ordering::Relaxed);
-    }
-
-    /// Returns the size of the stored object in bytes.
-    pub(crate) const fn size(&self) -> u64 {
-        self.range_reader.size()
-    }
-
-    /// Fetches a range that contains `offset`, and returns its start and its bytes. The range is
-    /// the whole chunk, or `read_ahead` bytes from `offset` if there are no chunk checksums.
-    pub(crate) async fn fetch_range_containing(
-        &self,
-        offset: u64,
-        read_ahead: u64,
-    ) -> Result<(u64, Bytes)> {
-        let Some(fetcher) = &self.chunk_fetcher else {
-            let end = offset.saturating_add(read_ahead).min(self.size());
-            return Ok((offset, self.range_reader.read_range(offset..end).await?));
-        };
-
-        let range = fetcher.layout().fetch_range_at(offset);
-        let start = range.start;
-        let cell = self.start_random_read(fetcher, fetcher.layout().fetch_index_at(offset));
-        Ok((start, fetcher.fill(&cell, range, Urgency::Awaited).await?))
-    }
-
-    /// Returns the cell of the chunk at `index`, and reads ahead if the read continues a scan.
-    fn start_random_read(&self, fetcher: &ChunkFetcher, index: u64) -> ChunkCell {
-        let mut cache = self.lock_cache();
-        cache.set_local_streak(fetcher.local_streak_at(index));
-        let ahead = if self.prefetch_enabled.load(Ordering::Relaxed) {
-            cache.plan_read_ahead(index, fetcher.window_chunks())
-        } else {
-            index..index
-        };
-        let cell = cache.cell(index);
-        fetcher.prefetch(&mut cache, ahead, Urgency::Ahead, &Handle::current());
-        cell
-    }
-
-    /// Starts fetching the chunks that overlap `range`, which is about to be read, except for the
-    /// first `skipped_chunks`. Does nothing unless the download window adapts.
-    fn prefetch_range(&self, range: Range<u64>, skipped_chunks: u64, handle: &Handle) {
-        let is_enabled = self.range_reader.window().is_adaptive() && !range.is_empty();
-        let Some(fetcher) = self.chunk_fetcher.as_ref().filter(|_| is_enabled) else { return };
-
-        let first = fetcher.layout().fetch_index_at(range.start).saturating_add(skipped_chunks);
-        let end = fetcher.layout().fetch_index_at(range.end - 1).saturating_add(1);
-        let indexes = first..end.min(first.saturating_add(MIN_CONCURRENT_FETCHES as u64));
-        fetcher.prefetch(&mut self.lock_cache(), indexes, Urgency::Awaited, handle);
-    }
-
-    /// Streams all stored bytes in order. Separate tasks fetch and verify chunks ahead of the
-    /// consumer.
-    pub(crate) fn stream(&self, handle: &Handle) -> BoxStream<'static, Result<Bytes>> {
-        self.stream_with_concurrency(handle, MIN_CONCURRENT_FETCHES)
-    }
-
-    fn stream_with_concurrency(
-        &self,
-        handle: &Handle,
-        min_concurrency: usize,
-    ) -> BoxStream<'static, Result<Bytes>> {
-        let Some(fetcher) = self.chunk_fetcher.clone() else {
-            return self.range_reader.stream(handle).boxed();
-        };
-        let layout = fetcher.layout();
-        let this = self.clone();
-        let handle = handle.clone();
-        let start =
-            move |range: Range<u64>, started_count: usize| -> Option<RunningDownload> {
-                let index = layout.fetch_index_at(range.start);
-                let mut cache = this.lock_cache();
-                let may_start = started_count < min_concurrency
-                    || started_count < fetcher.window_chunks() && cache.has_room_to_stream(index);
-                let chunk = may_start.then(|| cache.start_streaming(index))?;
-                drop(cache);
-
-                let guard = StreamedChunkGuard { cache: Arc::clone(&this.chunk_cache), chunk };
-                let cell = Arc::clone(&guard.chunk.cell);
-                let fetcher = fetcher.clone();
-                let download = spawn_download(&handle, async move {
-                    fetcher.fill(&cell, range, Urgency::Ahead).await
-                });
-                Some(Box::pin(async move {
-                    let _guard = guard;
-                    download.await
-                }))
-            };
-        download_in_order(layout.fetch_ranges(), start).boxed()
-    }
-
-    fn lock_cache(&self) -> MutexGuard<'_, ChunkCache> {
-        self.chunk_cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Downloads the chunks in order into the download cache, and keeps none in memory. Stops at an
-    /// error, which the reader of that chunk reports, or as soon as the cache discards a chunk.
-    /// Once `stop` is set, only the downloads that have begun are finished.
-    pub(crate) async fn fill_download_cache(&self, stop: &AtomicBool) {
-        let Some(fetcher) = &self.chunk_fetcher else { return };
-        let Some(cache) = &fetcher.download_cache else { return };
-        let store = |range: Range<u64>| async move {
-            if cache.has(&range) {
-                return true;
-            }
-            if stop.load(Ordering::Relaxed) {
-                return false;
-            }
-            fetcher.fetch(range.clone(), Urgency::Ahead).await.is_ok() && cache.has(&range)
-        };
-        let stored = stream::iter(fetcher.layout().fetch_ranges()).map(store);
-        // The caller's other downloads need a part of the window's memory.
-        let stored = stored.buffered(MIN_CONCURRENT_FETCHES.max(fetcher.window_chunks() * 3 / 4));
-        let count = stored.take_while(|is_stored| std::future::ready(*is_stored)).count().await;
-        fetcher.downloaded_ahead.store(count as u64, Ordering::Relaxed);
-    }
-
-    /// Frees all cached chunks.
-    pub(crate) fn clear_cache(&self) {
-        self.lock_cache().clear();
-    }
-}
-
-/// Counts a chunk toward the cache's memory limit until a sequential read has consumed it.
-struct StreamedChunkGuard {
-    cache: Arc<Mutex<ChunkCache>>,
-    chunk: CachedChunk,
-}
-
-impl Drop for StreamedChunkGuard {
-    fn drop(&mut self) {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner).finish_streaming();
-    }
-}
-
-/// The time at which a reader needs a chunk.
-#[derive(Clone, Copy)]
-enum Urgency {
-    /// A reader cannot continue without the chunk.
-    Awaited,
-    /// The chunk is one of several that are read ahead.
-    Ahead,
-}
-
-/// Fetches and verifies single chunks, from the download cache or the storage backend.
-#[derive(Clone)]
-struct ChunkFetcher {
-    range_reader: RangeReader,
-    key: Arc<str>,
-    checksums: ChunkChecksumList,
-    download_cache: Option<ObjectCache>,
-    /// The number of chunks in a row that `download_cache` has had.
-    local_streak: Arc<AtomicUsize>,
-    /// The number of leading chunks that have been put into `download_cache` for a later read.
-    downloaded_ahead: Arc<AtomicU64>,
-}
-
-impl ChunkFetcher {
-    const fn layout(&self) -> ChunkLayout {
-        self.checksums.layout()
-    }
-
-    /// Returns the streak for a read of the chunk at `index`. Chunks that were downloaded ahead
-    /// have no latency to hide, so their streak exceeds every limit.
-    fn local_streak_at(&self, index: u64) -> usize {
-        if index < self.downloaded_ahead.load(Ordering::Relaxed) {
-            return usize::MAX;
-        }
-        self.local_streak.load(Ordering::Relaxed)
-    }
-
-    /// Returns the number of chunks that fit in the download window.
-    fn window_chunks(&self) -> usize {
-        self.range_reader.window().request_count(self.layout().chunk_bytes())
-    }
-
-    /// Starts fetching the chunks at `indexes` into `cache`, unless they are already there.
-    fn prefetch(
-        &self,
-        cache: &mut ChunkCache,
-        indexes: Range<u64>,
-        urgency: Urgency,
-        handle: &Handle,
-    ) {
-        for index in indexes {
-            let Some(range) = self.layout().fetch_range(index) else { return };
-            cache.prefetch(index, |cell| {
-                let fetcher = self.clone();
-                // Errors are ignored here. A reader that needs the chunk fetches it again and gets
-                // the error.
-                let fetch = async move { drop(fetcher.fill(&cell, range, urgency).await) };
-                AbortGuard::new(handle.spawn(fetch).abort_handle())
-            });
-        }
-    }
-
-    /// Returns the chunk in `cell`, and fetches it from `range` unless another task does.
-    async fn fill(&self, cell: &ChunkCell, range: Range<u64>, urgency: Urgency) -> Result<Bytes> {
-        cell.get_or_try_init(|| Box::pin(self.fetch(range, urgency))).await.cloned()
-    }
-
-    /// Fetches and verifies `range`, which is one chunk or the header and the first chunk.
-    async fn fetch(&self, range: Range<u64>, urgency: Urgency) -> Result<Bytes> {
-        if let Some(cache) = &self.download_cache
-            && let Some(cached) = cache.get(&range).await?
-            && cached.len() as u64 == range.end.saturating_sub(range.start)
-            && let Ok(bytes) = self.verify(range.clone(), cached).await
-        {
-            self.local_streak.fetch_add(1, Ordering::Relaxed);
-            return Ok(bytes);
-        }
-
-        self.local_streak.store(0, Ordering::Relaxed);
-        let bytes = match urgency {
-            Urgency::Awaited => self.range_reader.read_range_in_parts(range.clone()).await?,
-            Urgency::Ahead => self.range_reader.read_range(range.clone()).await?,
-        };
-        let bytes = self.verify(range.clone(), bytes).await?;
-        if let Some(cache) = &self.download_cache {
-            cache.put(&range, bytes.clone()).await?;
-        }
-        Ok(bytes)
-    }
-
-    /// Returns `bytes` if they match the checksums of `range`.
-    async fn verify(&self, range: Range<u64>, bytes: Bytes) -> Result<Bytes> {
-        let key = Arc::clone(&self.key);
-        let checksums = self.checksums.clone();
-        let task = bridge::spawn_blocking(&Handle::current(), move || {
-            checksums.verify(&key, &range, &bytes)?;
-            Ok(bytes)
-        });
-        task.join().await
     }
 }
 
@@ -699,14 +357,13 @@ pub(crate) async fn read_age_header(stored: &StoredSnapshotObject, image: &Image
     Ok(Bytes::copy_from_slice(prefix.get(..end).unwrap_or_default()))
 }
 
-/// Returns the nonce that follows `header` if it is in a chunk that has just been read, and no
-/// bytes otherwise.
+/// Returns the nonce that follows `header`, or no bytes if the data is not encrypted or too short.
 async fn read_age_nonce(stored: &StoredSnapshotObject, header: &Bytes) -> Result<Bytes> {
-    if header.is_empty() || stored.chunk_fetcher.is_none() {
+    if header.is_empty() {
         return Ok(Bytes::new());
     }
-    let (_, chunk) = stored.fetch_range_containing(0, 0).await?;
-    let nonce = chunk.get(header.len()..).and_then(|payload| payload.get(..NONCE_BYTES));
+    let (_, start) = stored.fetch_range_containing(0, (header.len() + NONCE_BYTES) as u64).await?;
+    let nonce = start.get(header.len()..).and_then(|payload| payload.get(..NONCE_BYTES));
     Ok(Bytes::copy_from_slice(nonce.unwrap_or_default()))
 }
 

@@ -1,8 +1,8 @@
 //! The pipeline that compresses, encrypts and hashes (*seals*) snapshot data for upload.
 //!
 //! ```text
-//! frames -> [tap] -> [zstd xN] -> [seek table, age, chunk checksums, parts] -> upload
-//!                                               \-> [sha256]
+//! frames -> [tap] -> [zstd xN] -> [seek table, age, parts] -> upload
+//!                                               \-> [checksums]
 //! ```
 //! Each bracket is a thread, so that the caller's hashing, compression and encryption overlap. The
 //! end of the stream is an explicit message, never a closed channel. No stage can therefore mistake
@@ -13,17 +13,15 @@ use std::sync::Arc;
 
 use age::Encryptor;
 use age::stream::StreamWriter;
-use etcdr_schemas::{RunningSha256, Sha256Digest, Sha256State};
+use etcdr_schemas::buffers::BufferPool;
+use etcdr_schemas::{RunningSha256, Sha256State};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use zstd::zstd_safe::{CParameter, Strategy};
 
 use crate::bridge::{self, BlockingTask};
-use crate::buffers::BufferPool;
 use crate::error::{BoxError, Error, Result};
-use crate::hashing::BackgroundHasher;
-use crate::image::age_file::AgeHeaderError;
-use crate::image::chunks::{ChunkChecksumList, ChunkHasher};
+use crate::image::hashing_writer::{HashingWriter, StoredObjectChecksums};
 use crate::image::index::KeyIndexWriter;
 use crate::image::pool::{self, JobSubmitter, ResultCollector, WorkerFactory};
 use crate::image::seek_table::{
@@ -138,14 +136,6 @@ impl FrameBufferPools {
             compressed: BufferPool::new(workers + 3),
         }
     }
-}
-
-/// The size and checksums of a stored object, after compression and encryption.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct StoredObjectChecksums {
-    pub(crate) stored_size: u64,
-    pub(crate) stored_sha256: Sha256Digest,
-    pub(crate) chunk_checksums: ChunkChecksumList,
 }
 
 /// The input channel and the tasks of a running pipeline.
@@ -329,55 +319,6 @@ impl<S: CommitOnCloseWriter> EncryptionLayer<S> {
             Self::Age(writer) => writer.finish(),
             Self::Plain(writer) => Ok(*writer),
         }
-    }
-}
-
-/// Returns the error for an age header that readers would reject, so that the upload fails.
-fn age_header_error(error: AgeHeaderError) -> Error {
-    Error::Encrypt { reason: error.to_string() }
-}
-
-/// A writer that computes the size, SHA-256 and chunk checksums of the data passing through it.
-pub(crate) struct HashingWriter<S> {
-    inner: S,
-    hasher: BackgroundHasher,
-    chunk_hasher: ChunkHasher,
-    size: u64,
-}
-
-impl<S: CommitOnCloseWriter> HashingWriter<S> {
-    /// Wraps `inner`. If `encrypted` is set, the data must start with an age header.
-    pub(crate) fn new(inner: S, encrypted: bool) -> Self {
-        Self {
-            inner,
-            hasher: BackgroundHasher::start(),
-            chunk_hasher: ChunkHasher::new(encrypted),
-            size: 0,
-        }
-    }
-
-    /// Closes the inner sink, and returns the size and checksums of the written data.
-    pub(crate) fn close(self) -> Result<StoredObjectChecksums> {
-        let stored_size = self.size;
-        let stored_sha256 = self.hasher.finish()?;
-        let chunk_checksums = self.chunk_hasher.finish().map_err(age_header_error)?;
-        self.inner.close()?;
-        Ok(StoredObjectChecksums { stored_size, stored_sha256, chunk_checksums })
-    }
-}
-
-impl<S: Write> Write for HashingWriter<S> {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        let written = self.inner.write(data)?;
-        let data = data.get(..written).unwrap_or(data);
-        self.hasher.update(data).map_err(Error::into_io)?;
-        self.chunk_hasher.update(data).map_err(|error| age_header_error(error).into_io())?;
-        self.size = self.size.saturating_add(written as u64);
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.inner.flush()
     }
 }
 

@@ -40,6 +40,14 @@ impl AgeFileKey {
     }
 }
 
+/// Opens the file that the key was unwrapped from, without the user's identity, which may need a
+/// touch. age still checks the header's MAC.
+impl Identity for AgeFileKey {
+    fn unwrap_stanza(&self, _: &Stanza) -> Option<Result<Secret, DecryptError>> {
+        Some(Ok(Self::from_secret(&self.0).0))
+    }
+}
+
 /// An age recipient that always wraps one fixed file key.
 pub(super) struct FixedKeyRecipient<'a> {
     key: &'a AgeFileKey,

@@ -4,10 +4,11 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-use futures_util::Stream;
+use etcdr_schemas::buffers::BufferPool;
 use futures_util::future::try_join_all;
-use object_store::ObjectStoreExt;
+use futures_util::{Stream, TryStreamExt as _};
 use object_store::path::Path;
+use object_store::{GetOptions, ObjectStore, ObjectStoreExt};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
@@ -26,6 +27,10 @@ const MAX_RANGE_PARTS: u64 = 4;
 /// The minimum size of such a request. A smaller one would take no less time.
 const MIN_RANGE_PART_BYTES: u64 = 1 << 20;
 
+/// The size from which a range is read into a reused buffer. Those have the size of a chunk.
+const MIN_POOLED_BYTES: u64 = 2 << 20;
+const MAX_IDLE_BUFFERS: usize = 4;
+
 /// A reader for byte ranges of a stored object whose size is known.
 #[derive(Clone)]
 pub(crate) struct RangeReader {
@@ -36,6 +41,7 @@ pub(crate) struct RangeReader {
     /// The number of bytes that each request of a sequential read fetches.
     bytes_per_request: u64,
     window: DownloadWindow,
+    buffers: BufferPool,
     /// The offset of a byte that is deliberately corrupted when read, to simulate damaged data.
     simulated_damage_offset: Option<u64>,
 }
@@ -75,6 +81,7 @@ impl RangeReader {
             retry_policy,
             bytes_per_request,
             window: DownloadWindow::default(),
+            buffers: BufferPool::new(MAX_IDLE_BUFFERS),
             simulated_damage_offset: None,
         })
     }
@@ -86,6 +93,11 @@ impl RangeReader {
 
     pub(crate) const fn window(&self) -> &DownloadWindow {
         &self.window
+    }
+
+    /// Returns the buffers for the chunks of the object, and for the frames that they become.
+    pub(crate) const fn buffers(&self) -> &BufferPool {
+        &self.buffers
     }
 
     /// Simulates corruption: reads return the middle byte of the object with one bit flipped.
@@ -128,7 +140,7 @@ impl RangeReader {
     async fn request_range(&self, range: Range<u64>) -> Result<Bytes> {
         let size = range.end.saturating_sub(range.start);
         with_transfer_retries(&self.retry_policy, size, || async {
-            let request = self.store.get_range(&self.key, range.clone());
+            let request = self.get_range(range.clone());
             let bytes = with_timeout(&self.retry_policy, "read", &self.key, request).await?;
             if bytes.len() as u64 == size {
                 return Ok(self.apply_simulated_damage(bytes, range.start));
@@ -146,6 +158,32 @@ impl RangeReader {
             Err(Error::from_store_error("read", &self.key, source))
         })
         .await
+    }
+
+    async fn get_range(&self, range: Range<u64>) -> object_store::Result<Bytes> {
+        let size = range.end.saturating_sub(range.start);
+        if size < MIN_POOLED_BYTES {
+            return self.store.get_range(&self.key, range).await;
+        }
+
+        let mut options = GetOptions::new().with_range(Some(range));
+        options.extensions.insert(self.buffers.clone());
+        let mut parts = self.store.get_opts(&self.key, options).await?.into_stream();
+        let first = parts.try_next().await?.unwrap_or_default();
+        // A local directory has used the pool itself.
+        if first.len() as u64 == size {
+            return Ok(first);
+        }
+
+        let mut body = self.buffers.take(usize::try_from(size).unwrap_or_default());
+        body.extend_from_slice(&first);
+        drop(first);
+        while body.len() as u64 <= size
+            && let Some(part) = parts.try_next().await?
+        {
+            body.extend_from_slice(&part);
+        }
+        Ok(self.buffers.to_pooled_bytes(body))
     }
 
     /// Flips the bit at `simulated_damage_offset` if it falls within `bytes`, which were read at
@@ -181,4 +219,34 @@ impl RangeReader {
             Some(spawn_download(&handle, async move { object.read_range(range).await }))
         })
     }
+}
+
+/// Makes one attempt to read a whole object of `size` bytes on several connections. Returns `None`
+/// if a request fails, or if the object has another size.
+pub(crate) async fn try_read_in_parts(
+    store: &dyn ObjectStore,
+    key: &Path,
+    size: u64,
+    retry_policy: &RetryPolicy,
+) -> Option<Bytes> {
+    let mut body = vec![0; usize::try_from(size).ok()?];
+    let part_size = usize::try_from(size.div_ceil(MAX_RANGE_PARTS)).ok()?;
+    let mut requests = Vec::new();
+    for (start, mut part) in (0u64..).step_by(part_size).zip(body.chunks_mut(part_size)) {
+        let request = async move {
+            let options = GetOptions::new().with_range(Some(start..start + part.len() as u64));
+            let response = store.get_opts(key, options).await?;
+            let has_size = response.meta.size == size;
+            let mut pieces = response.into_stream();
+            while let Some(piece) = pieces.try_next().await? {
+                let Some(target) = part.split_off_mut(..piece.len()) else { return Ok(false) };
+                target.copy_from_slice(&piece);
+            }
+            Ok(has_size && part.is_empty())
+        };
+        requests.push(with_timeout(retry_policy, "read", key, request));
+    }
+
+    let complete = try_join_all(requests).await.ok()?;
+    complete.into_iter().all(|is_complete| is_complete).then(|| body.into())
 }

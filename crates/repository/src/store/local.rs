@@ -20,7 +20,7 @@ use std::fmt;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{BufReader, Read as _, Write as _};
 use std::os::unix::fs::{
-    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+    DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
 };
 use std::path::{Path as FsPath, PathBuf};
 use std::sync::Arc;
@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
 use chrono::{DateTime, Utc};
+use etcdr_schemas::buffers::BufferPool;
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
@@ -369,6 +370,27 @@ fn is_deletion_record_key(key: &Path) -> bool {
     key.parts().nth(1).is_some_and(|part| matches!(part.as_ref(), "pruned" | "deleted"))
 }
 
+/// Reads the range of an open file, into one of `buffers` if the caller has passed any.
+async fn read_whole(opened: GetResult, buffers: Option<BufferPool>) -> Result<bytes::Bytes> {
+    match (opened.payload, buffers) {
+        (GetResultPayload::File(file, _), Some(buffers)) => {
+            let range = opened.range;
+            let len = usize::try_from(range.end - range.start).unwrap_or_default();
+            let read = move || {
+                let mut buffer = buffers.take_filled(len);
+                file.read_exact_at(&mut buffer, range.start)?;
+                Ok::<_, std::io::Error>(buffers.to_pooled_bytes(buffer))
+            };
+            let read = blocking(read).await?;
+            read.map_err(|error| object_store::Error::Generic {
+                store: "LocalFileSystem",
+                source: error.into(),
+            })
+        }
+        (payload, _) => GetResult { payload, ..opened }.bytes().await,
+    }
+}
+
 #[async_trait]
 impl ObjectStore for LocalStore {
     async fn put_opts(
@@ -394,6 +416,7 @@ impl ObjectStore for LocalStore {
     }
 
     async fn get_opts(&self, key: &Path, options: GetOptions) -> Result<GetResult> {
+        let buffers = options.extensions.get::<BufferPool>().cloned();
         let open =
             |store: Self, key: Path| async move { store.inner.get_opts(&key, options).await };
         let file = self.limited(key, open).await?;
@@ -402,7 +425,7 @@ impl ObjectStore for LocalStore {
 
         let chunks = if range.end.saturating_sub(range.start) <= MAX_SINGLE_READ_BYTES {
             let limit = self.limit.clone();
-            stream::once(async move { limit.run(file.bytes()).await }).boxed()
+            stream::once(async move { limit.run(read_whole(file, buffers)).await }).boxed()
         } else {
             self.limit.stream(file.into_stream())
         };

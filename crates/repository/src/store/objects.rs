@@ -16,7 +16,6 @@ use tokio::time::Instant;
 use crate::error::{Error, Result, StoreFault, WRITE_OPERATION};
 use crate::layout;
 use crate::store::retry::{RetryPolicy, catch_panic, with_retries, with_timeout};
-use crate::store::turn::Turn;
 
 /// A storage backend's support for conditional writes, which create an object only if it is absent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,18 +142,6 @@ pub(crate) async fn create(
     retry_policy: &RetryPolicy,
     condition: WriteCondition,
 ) -> Result<VerifiedWrite> {
-    create_in_turn(store, key, bytes, retry_policy, condition, &mut Turn::default()).await
-}
-
-/// Like [`create`], but waits for `turn` before the write, and passes it on before the read-back.
-pub(crate) async fn create_in_turn(
-    store: &dyn ObjectStore,
-    key: &Path,
-    bytes: &Bytes,
-    retry_policy: &RetryPolicy,
-    condition: WriteCondition,
-    turn: &mut Turn,
-) -> Result<VerifiedWrite> {
     let writer = ObjectWriter { store, key, bytes, retry_policy };
     if condition != WriteCondition::Kept
         && let Some(comparison) = writer.compare_stored().await?
@@ -162,7 +149,6 @@ pub(crate) async fn create_in_turn(
         return comparison.into_result(key);
     }
 
-    turn.wait().await?;
     if condition == WriteCondition::NotKept {
         upload(store, key, bytes.clone(), retry_policy).await?;
     } else if let Some(proven) =
@@ -170,7 +156,6 @@ pub(crate) async fn create_in_turn(
     {
         return Ok(proven);
     }
-    turn.pass().await?;
     writer.verify_by_reading_back().await
 }
 

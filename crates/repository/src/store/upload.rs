@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use etcdr_schemas::Diagnose as _;
 use etcdr_schemas::backoff::Backoff;
+use etcdr_schemas::buffers::BufferPool;
 use object_store::path::Path;
 use object_store::{MultipartUpload, ObjectStoreExt, PutMultipartOptions, PutPayload, UploadPart};
 use tokio::sync::mpsc;
@@ -20,7 +21,6 @@ use tokio::task::JoinSet;
 use super::http::{WithoutPartChecksums, may_be_checksum_fault};
 use super::location::Location;
 use crate::bridge::flatten_join_result;
-use crate::buffers::BufferPool;
 use crate::error::{Error, Result, StoreFault};
 use crate::store::Store;
 use crate::store::retry::{

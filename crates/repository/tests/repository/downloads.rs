@@ -10,9 +10,10 @@ use bytes::Bytes;
 use etcdr_repository::{
     DownloadCache, Location, PackedBlocks, Repository, SealedImage, SealedSegment, temporary_key,
 };
+use etcdr_schemas::buffers::BufferPool;
 use etcdr_schemas::manifest::Image;
 use etcdr_schemas::stream::SegmentHeader;
-use etcdr_schemas::{NoProgress, ReadAt as _};
+use etcdr_schemas::{NoProgress, ReadAt as _, Sha256Digest};
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 
@@ -104,7 +105,7 @@ impl MemoryCache {
 }
 
 impl DownloadCache for MemoryCache {
-    fn get(&self, key: &str) -> Option<Bytes> {
+    fn get(&self, key: &str, _: &BufferPool) -> Option<Bytes> {
         self.0.lock().unwrap().get(key).cloned()
     }
 
@@ -122,11 +123,33 @@ impl DownloadCache for MemoryCache {
     }
 }
 
+/// A cache for a single reader.
+#[derive(Default)]
+struct PrivateCache(MemoryCache);
+
+impl DownloadCache for PrivateCache {
+    fn get(&self, key: &str, buffers: &BufferPool) -> Option<Bytes> {
+        self.0.get(key, buffers)
+    }
+
+    fn contains(&self, key: &str) -> bool {
+        self.0.contains(key)
+    }
+
+    fn put(&self, key: &str, bytes: &[u8]) {
+        self.0.put(key, bytes);
+    }
+
+    fn is_private(&self) -> bool {
+        true
+    }
+}
+
 /// A cache that has no room.
 struct FullCache;
 
 impl DownloadCache for FullCache {
-    fn get(&self, _: &str) -> Option<Bytes> {
+    fn get(&self, _: &str, _: &BufferPool) -> Option<Bytes> {
         None
     }
 
@@ -284,6 +307,82 @@ async fn cache_limits_all_passes_to_one_download() {
 }
 
 #[tokio::test]
+async fn single_pass_fills_only_a_cache_that_others_share() {
+    let fixture = Fixture::new(9).await;
+    let caches: [Arc<dyn DownloadCache>; 2] =
+        [Arc::new(MemoryCache::default()), Arc::new(PrivateCache::default())];
+    for cache in caches {
+        let repository = fixture.open_bucket().await.with_download_cache(Arc::clone(&cache));
+        let image = fixture.open_image(&repository).await;
+        image.expect_single_pass();
+        let reader = image.random();
+        let read = move || reader.read_in_order().collect::<Result<Vec<_>, _>>().unwrap().concat();
+        assert!(tokio::task::spawn_blocking(read).await.unwrap() == *fixture.data);
+        assert_eq!(fixture.store.take_traffic().bytes(), fixture.image.stored_size);
+
+        fixture.read_in_order(&fixture.open_image(&repository).await).await;
+        assert_eq!(fixture.store.take_traffic().bytes() > 0, cache.is_private());
+    }
+}
+
+/// The chunk checksums prove each byte, so only the manifest's value can be wrong.
+#[tokio::test]
+async fn whole_object_is_hashed_for_an_audit_or_without_chunk_checksums() {
+    let fixture = Fixture::new(2).await;
+    let repository = fixture.open_bucket().await;
+    let wrong = Image { stored_sha256: Sha256Digest::of(b""), ..fixture.image.clone() };
+    let without_checksums = Image { chunk_list: None, ..wrong.clone() };
+    for (image, is_audit, is_hashed) in
+        [(&wrong, false, false), (&wrong, true, true), (&without_checksums, false, true)]
+    {
+        let opened = repository.open_image(image, &fixture.keys.identities).await.unwrap();
+        let chunks = if is_audit { opened.audited_chunks() } else { opened.chunks() };
+        let read = move || chunks.map(|chunk| chunk.is_ok()).collect::<Vec<_>>();
+        let frames = tokio::task::spawn_blocking(read).await.unwrap();
+        assert_eq!(frames, [true, !is_hashed], "{is_audit} {:?}", image.chunk_list);
+    }
+}
+
+#[tokio::test]
+async fn large_segment_takes_several_connections_but_only_one_can_show_corruption() {
+    let fixture = Fixture::new(1).await;
+    let repository = fixture.open_bucket().await.with_fast_downloads();
+    let head = segment_header();
+    let blocks = [2, 3, 4].map(|seed| incompressible_bytes(3 * MIB, seed));
+    let packed = PackedBlocks::from_blocks(&blocks).unwrap();
+    let sealed = SealedSegment::seal(head.clone(), packed, None, None).await.unwrap();
+    repository.write_segment(&sealed).await.unwrap();
+    let listed = repository.segments(&head.cluster, head.timeline).await.unwrap().remove(0);
+
+    // The first download measures the link.
+    fixture.store.take_traffic();
+    for requests in [1, 4] {
+        let read = repository.read_segment(&listed, &fixture.keys.identities).await;
+        assert!(read.unwrap().1 == blocks);
+        let traffic = fixture.store.take_traffic();
+        assert_eq!((traffic.ranges.len(), traffic.bytes()), (requests, listed.size));
+    }
+
+    let key = Path::from(listed.key());
+    let intact = fixture.store.get(&key).await.unwrap().bytes().await.unwrap();
+    let mut flipped = intact.to_vec();
+    flipped[5 * MIB] ^= 1;
+    for corrupt in [flipped, [&intact[..], b"x"].concat()] {
+        fixture.store.put(&key, corrupt.into()).await.unwrap();
+        fixture.store.take_traffic();
+        repository.check_segment(&listed).await.unwrap_err();
+        assert_eq!(fixture.store.take_traffic().ranges.len(), 5);
+    }
+}
+
+fn segment_header() -> SegmentHeader {
+    let vector = include_bytes!("../../../../tests/fuzz/corpus/segment/vector");
+    let head: SegmentHeader =
+        serde_json::from_slice(vector.split(|byte| *byte == b'\n').nth(1).unwrap()).unwrap();
+    SegmentHeader { repository_id: None, ..head }
+}
+
+#[tokio::test]
 async fn corrupt_chunk_is_not_cached() {
     let fixture = Fixture::new(1).await;
     let corrupt = vec![0; usize::try_from(fixture.image.stored_size).unwrap()];
@@ -297,11 +396,7 @@ async fn corrupt_chunk_is_not_cached() {
 
 #[tokio::test]
 async fn cache_limits_each_segment_to_one_download() {
-    let vector = include_bytes!("../../../../tests/fuzz/corpus/segment/vector");
-    let head: SegmentHeader =
-        serde_json::from_slice(vector.split(|byte| *byte == b'\n').nth(1).unwrap()).unwrap();
-    let head = SegmentHeader { repository_id: None, ..head };
-
+    let head = segment_header();
     for (size, header_bytes) in [(100, 0), (MIB, 8192)] {
         let fixture = Fixture::new(1).await;
         let cache = Arc::new(MemoryCache::default());

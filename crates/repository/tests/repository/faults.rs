@@ -323,7 +323,7 @@ async fn tampered_image_fields_in_a_manifest_are_detected() {
         tamper(|image| image.stored_size += 1),
         tamper(|image| image.stored_size = u64::MAX),
         tamper(|image| image.plain_sha256 = Some(Sha256Digest::of(b""))),
-        tamper(|image| image.stored_sha256 = Sha256Digest::of(b"")),
+        tamper(|image| (image.stored_sha256, image.chunk_list) = (Sha256Digest::of(b""), None)),
         tamper(|image| image.codec = Codec::default()),
         tamper(|image| image.codec.encryption = None),
         tamper(|image| image.key = "default/manifests/../../etc/passwd".to_owned()),

@@ -5,8 +5,8 @@
 //! databases, and is not used on tmpfs. Without it, each pass downloads the data again:
 //!
 //! - The restore of a snapshot makes one pass, and reads a few chunks again.
-//! - Building a point in time takes two. The HashKV check of the change archive always downloads
-//!   twice, because it uses no cache.
+//! - Building a point in time takes two, unless the snapshot fits in memory. The HashKV check of the
+//!   change archive always downloads twice, because it uses no cache.
 //! - Thousands of leases add up to two passes to a `semantic` check, a drill and `inspect`.
 //! - `inspect`, a search that selects most keys, and a point in time whose index exceeds its memory
 //!   limit add about one pass for each gigabyte.
@@ -16,13 +16,14 @@
 use std::collections::HashMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use etcdr_repository::{DownloadCache, Repository, temporary_key};
 use etcdr_restore_engine::temporary::{TemporaryFile, TemporaryKey};
+use etcdr_schemas::buffers::BufferPool;
 
 /// The maximum number of cached chunks and segments. Their names take about 20 MB.
 const MAX_ENTRIES: usize = 100_000;
@@ -39,26 +40,15 @@ pub fn with_cache(repository: &Repository, dir: &Path, databases: u64) -> Reposi
     }
 }
 
-/// Like [`with_cache`], but the cache accepts new entries only until the returned guard is dropped.
-/// A few scattered reads and the single pass that follows them then share one download.
-pub fn with_short_cache(repository: &Repository, dir: &Path) -> (Repository, FillGuard) {
-    let dirs = vec![dir.to_owned()];
-    let cache =
-        Arc::new(FileCache { dirs, databases: DATABASES_PER_RESTORE, ..Default::default() });
-    let repository = match repository.download_cache() {
-        Some(_) => repository.clone(),
-        None => repository.clone().with_download_cache(cache.clone()),
-    };
-    (repository, FillGuard(cache))
-}
-
-/// A guard that makes a cache ignore new entries once it is dropped.
-pub struct FillGuard(Arc<FileCache>);
-
-impl Drop for FillGuard {
-    fn drop(&mut self) {
-        self.0.is_closed.store(true, Relaxed);
+/// Like [`with_cache`], for the one reader of a restore. A new cache then keeps no snapshot data
+/// after [`etcdr_repository::SealedImage::expect_single_pass`].
+pub fn with_private_cache(repository: &Repository, dir: &Path) -> Repository {
+    if repository.download_cache().is_some() {
+        return repository.clone();
     }
+    let (dirs, databases) = (vec![dir.to_owned()], DATABASES_PER_RESTORE);
+    let cache = FileCache { dirs, databases, is_private: true, ..FileCache::default() };
+    repository.clone().with_download_cache(Arc::new(cache))
 }
 
 /// Returns a cache whose file is created on first use, in the first of `dirs` that is on a disk.
@@ -72,7 +62,7 @@ struct FileCache {
     databases: u64,
     /// The size of the largest database that the command may write.
     database_bytes: AtomicU64,
-    is_closed: AtomicBool,
+    is_private: bool,
     files: Mutex<Arc<Files>>,
 }
 
@@ -123,7 +113,7 @@ impl FileCache {
 
     fn append(&self, contents: &Contents, key: &str, bytes: &[u8]) {
         let len = bytes.len() as u64;
-        if self.is_closed.load(Relaxed) || contents.entries().len() >= MAX_ENTRIES {
+        if contents.entries().len() >= MAX_ENTRIES {
             return;
         }
         let Some(file) = contents.file(&self.dirs).filter(|file| self.has_room(file, len)) else {
@@ -145,14 +135,14 @@ impl FileCache {
 }
 
 impl DownloadCache for FileCache {
-    fn get(&self, key: &str) -> Option<Bytes> {
+    fn get(&self, key: &str, buffers: &BufferPool) -> Option<Bytes> {
         let files = Arc::clone(&self.files());
         let (contents, range) = [&files.for_ciphertext, &files.for_plaintext]
             .into_iter()
             .find_map(|contents| Some((contents, contents.entries().get(key)?.clone())))?;
-        let mut bytes = vec![0; usize::try_from(range.end - range.start).ok()?];
+        let mut bytes = buffers.take_filled(usize::try_from(range.end - range.start).ok()?);
         contents.file(&self.dirs)?.read_at(&mut bytes, range.start).ok()?;
-        Some(bytes.into())
+        Some(buffers.to_pooled_bytes(bytes))
     }
 
     fn contains(&self, key: &str) -> bool {
@@ -175,6 +165,10 @@ impl DownloadCache for FileCache {
         self.database_bytes.fetch_max(bytes, Relaxed);
     }
 
+    fn is_private(&self) -> bool {
+        self.is_private
+    }
+
     fn clear(&self) {
         *self.files() = Arc::default();
     }
@@ -188,6 +182,7 @@ mod tests {
     fn entries_are_kept_only_on_a_disk_with_room_for_the_databases() {
         let disk = std::env::current_exe().unwrap().parent().unwrap().to_owned();
         let unusable = ["/no/such/directory", "/dev/shm"].map(PathBuf::from);
+        let buffers = BufferPool::new(1);
         let exabyte = 1 << 60;
         // The directories, the number and the size of the databases, and whether entries are kept.
         let cases = [
@@ -206,8 +201,12 @@ mod tests {
             cache.put_encrypted("b", b"second");
 
             let expected = ["first", "second"].map(|text| is_kept.then(|| Bytes::from(text)));
-            assert_eq!(["a", "b"].map(|key| cache.get(key)), expected, "{dirs:?} {bytes}");
-            assert_eq!(cache.get("evicted"), None);
+            assert_eq!(
+                ["a", "b"].map(|key| cache.get(key, &buffers)),
+                expected,
+                "{dirs:?} {bytes}"
+            );
+            assert_eq!(cache.get("evicted", &buffers), None);
         }
     }
 

@@ -140,7 +140,7 @@ impl RecentChangesQuery<'_> {
         let survey = survey_period(finder.repository, finder.cluster, since, last);
         // If the archive has the end, it most likely reaches back to the oldest candidate.
         let likely_base = async {
-            if end.position.is_archived { Base::open(finder, oldest).await.ok() } else { None }
+            if end.position.is_archived { Some(Base::open(finder, oldest).await) } else { None }
         };
         let (timelines, likely_base) = tokio::join!(Box::pin(survey), Box::pin(likely_base));
         let timelines = timelines?;
@@ -151,8 +151,8 @@ impl RecentChangesQuery<'_> {
             if has_end
                 && let Some(id) = candidates.iter().rev().find(|id| starts(id, stretch, last))
             {
-                let base = match likely_base.filter(|base| base.id == *id) {
-                    Some(base) => base,
+                let base = match likely_base.filter(|_| *id == oldest) {
+                    Some(opened) => opened?,
                     None => Base::open(finder, *id).await?,
                 };
                 let read = self.read_changes(finder, &timelines, index, base, end.position);

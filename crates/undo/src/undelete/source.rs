@@ -246,7 +246,7 @@ impl ObjectReader<'_, '_> {
             Some((SavedObject { cause, ..object }, row.value.len()))
         };
         let mut result = Ok(());
-        self.reader.visit(&[Selector::every_object()], &choose, &mut |object| {
+        self.reader.visit_to_keep(&[Selector::every_object()], &choose, &mut |object| {
             if result.is_ok() {
                 result = self.objects.insert(object);
             }

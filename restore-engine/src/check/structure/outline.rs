@@ -10,7 +10,7 @@
 //! check must read the real pages.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Write as _};
 use std::ops::ControlFlow;
 
 use etcdr_schemas::{NoProgress, ReadAt, Revision};
@@ -142,7 +142,8 @@ impl Outline {
             if let Some((_, packed)) = full_pages.next_if(|(page, _)| **page == id) {
                 packed.decompress_into(page);
             } else if let Some(leaf) = leaf {
-                page.iter_mut().zip(leaf.encode()).for_each(|(to, from)| *to = from);
+                // The smallest page has room for two keys.
+                let _ = leaf.encode_into(page);
             }
         }
     }
@@ -173,29 +174,31 @@ impl LeafOutline {
 
     /// Encodes the start of a leaf page that contains only the first and last key, with empty
     /// values.
-    fn encode(&self) -> Vec<u8> {
+    fn encode_into(&self, mut page: &mut [u8]) -> io::Result<()> {
         let count = if self.first_and_last_key[0] == self.first_and_last_key[1] { 1 } else { 2 };
         let keys = self.first_and_last_key.map(|key| {
             let main = Revision((key >> (SUB_REVISION_BITS + 1)).cast_signed());
             let sub = ((key >> 1) % (1 << SUB_REVISION_BITS)).cast_signed();
-            RowKey { main, sub, tombstone: key & 1 == 1 }.encode()
+            RowKey { main, sub, tombstone: key & 1 == 1 }
         });
         let keys = keys.iter().take(count.into());
 
         let header =
             Header { id: self.page.into(), flags: LEAF, count, overflow: self.overflow_pages };
-        let mut bytes = Vec::with_capacity(HEADER + 2 * (ELEMENT + RowKey::LEN + 1));
-        bytes.extend(header.encode());
+        page.write_all(&header.encode())?;
 
         let mut key_offset = usize::from(count) * ELEMENT;
         for key in keys.clone() {
-            for field in [0, key_offset, key.len(), 0] {
-                bytes.extend(u32::try_from(field).unwrap_or_default().to_le_bytes());
+            let len = RowKey::LEN + usize::from(key.tombstone);
+            for field in [0, key_offset, len, 0] {
+                page.write_all(&u32::try_from(field).unwrap_or_default().to_le_bytes())?;
             }
-            key_offset += key.len() - ELEMENT;
+            key_offset += len - ELEMENT;
         }
-        bytes.extend(keys.flatten());
-        bytes
+        for key in keys {
+            key.with_encoded_bytes(|bytes| page.write_all(bytes))?;
+        }
+        Ok(())
     }
 }
 
@@ -216,36 +219,47 @@ impl CompressedPage {
         let keys_offset = HEADER + count * ELEMENT;
 
         let mut bytes = Vec::with_capacity(page.len());
-        for (start, group) in (0..).step_by(8).zip(page.chunks(8)) {
-            let differing = group
-                .iter()
-                .enumerate()
-                .filter(|(bit, byte)| **byte != Self::predict_byte(page, keys_offset, start + bit));
-            bytes.push(differing.clone().fold(0, |mask, (bit, _)| mask | 1 << bit));
-            bytes.extend(differing.map(|(_, byte)| byte));
+        for (start, group) in (0..).step_by(8).zip(page.as_chunks::<8>().0) {
+            let predicted = Self::predict_group(page, keys_offset, start);
+            let mut mask = 0u8;
+            for (bit, (byte, predicted)) in group.iter().zip(predicted).enumerate() {
+                mask |= u8::from(*byte != predicted) << bit;
+            }
+            bytes.push(mask);
+            bytes.extend(set_bits(mask).filter_map(|bit| group.get(bit)));
         }
         Self { keys_offset, bytes: bytes.as_slice().into() }
     }
 
     fn decompress_into(&self, page: &mut [u8]) {
         let mut bytes = self.bytes.iter().copied();
-        let mut mask = 0;
-        for offset in 0..page.len() {
-            mask = if offset % 8 == 0 { bytes.next().unwrap_or(0) } else { mask >> 1 };
-            let stored = if mask & 1 == 1 { bytes.next() } else { None };
-            let value =
-                stored.unwrap_or_else(|| Self::predict_byte(page, self.keys_offset, offset));
-            if let Some(byte) = page.get_mut(offset) {
-                *byte = value;
+        for start in (0..page.len()).step_by(8) {
+            let mut group = Self::predict_group(page, self.keys_offset, start);
+            for bit in set_bits(bytes.next().unwrap_or(0)) {
+                if let Some(byte) = group.get_mut(bit) {
+                    *byte = bytes.next().unwrap_or(0);
+                }
+            }
+            if let Some(target) = page.get_mut(start..).and_then(<[u8]>::first_chunk_mut) {
+                *target = group;
             }
         }
     }
 
-    /// Returns the byte at the same position in the previous element or key.
-    fn predict_byte(page: &[u8], keys_offset: usize, offset: usize) -> u8 {
-        let source = offset.checked_sub(if offset < keys_offset { ELEMENT } else { RowKey::LEN });
-        source.and_then(|source| page.get(source)).copied().unwrap_or(0)
+    /// Returns the eight bytes at the same position in the previous element or key.
+    fn predict_group(page: &[u8], keys_offset: usize, start: usize) -> [u8; 8] {
+        let source = start.checked_sub(if start < keys_offset { ELEMENT } else { RowKey::LEN });
+        source.and_then(|source| page.get(source..)?.first_chunk()).copied().unwrap_or_default()
     }
+}
+
+/// Returns the positions of the bits that are set, lowest first.
+fn set_bits(mut mask: u8) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let bit = (mask != 0).then(|| mask.trailing_zeros() as usize);
+        mask &= mask.wrapping_sub(1);
+        bit
+    })
 }
 
 impl DatabaseSink for Outline {
@@ -285,6 +299,10 @@ impl ReadAt for Outline {
         self.fill_pages(first, buf);
         Ok(())
     }
+
+    fn has_cheap_seeks(&self) -> bool {
+        true
+    }
 }
 
 #[cfg(test)]
@@ -294,8 +312,8 @@ mod tests {
     #[test]
     fn packed_page_round_trips() {
         let file = std::fs::read("tests/data/busy-3.5.30.db").unwrap();
-        // The 1001-byte chunks are not aligned with the pages, so their headers are arbitrary.
-        for page in file.chunks(4096).chain(file.chunks(1001)) {
+        // The 1000-byte chunks are not aligned with the pages, so their headers are arbitrary.
+        for page in file.chunks(4096).chain(file.chunks(1000)) {
             let mut unpacked = vec![0; page.len()];
             CompressedPage::compress(page).decompress_into(&mut unpacked);
             assert_eq!(unpacked, page);

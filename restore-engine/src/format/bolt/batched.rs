@@ -2,15 +2,12 @@
 
 use std::ops::ControlFlow;
 
-use etcdr_schemas::{NoProgress, ReadAt};
+use etcdr_schemas::{NoProgress, ReadAt, workers};
 
 use super::page::{MAX_DEPTH, Node};
 use super::page_reader::{LeafVisitor, PageReader, walk_leaves};
 use super::{Bucket, Db, Problem, Root, ScanBudget, Visit};
 use crate::Result;
-
-/// The number of threads that read pages.
-const READER_THREADS: usize = 2;
 
 /// A page that a lookup reads, with the positions of the keys that can only be below it.
 type PendingLookups = (u64, Vec<usize>);
@@ -22,7 +19,7 @@ impl<R: ReadAt> Db<R> {
     /// Like [`Self::scan`], but reads batches of leaves in file order. Each batch of about 20 MB
     /// takes at most one pass over the file.
     pub(crate) fn scan_in_batches(&self, bucket: &Bucket, visit: &mut Visit<'_>) -> Result<()> {
-        self.scan_on_threads(bucket, READER_THREADS, visit)
+        self.scan_on_threads(bucket, workers::for_pages(), visit)
     }
 
     /// Like [`Self::scan_in_batches`], on `workers` threads.
@@ -69,7 +66,7 @@ impl<R: ReadAt> Db<R> {
         let mut values: Vec<_> = keys.iter().map(|_| None).collect();
         let mut level = vec![(root, (0..keys.len()).collect::<Vec<_>>())];
         // The results are bounded by the number of keys, so none has to be discarded.
-        let budget = ScanBudget { answers: usize::MAX, ..READER_THREADS.into() };
+        let budget = ScanBudget { answers: usize::MAX, ..workers::for_pages().into() };
         let reader = PageReader::new(self, budget, &NoProgress);
 
         for depth in 0..MAX_DEPTH {

@@ -473,6 +473,7 @@ impl<R: ReadAt> Db<R> {
 
         let page_size = u64::from(self.page_size());
         let offset = id * page_size;
+        let read_ahead = if self.source.has_cheap_seeks() { 0 } else { read_ahead };
         let read_ahead =
             read_ahead.min(MAX_READ_AHEAD_BYTES).min(self.size() - offset).max(page_size);
         if window.slice(offset, page_size).is_none() {

@@ -211,7 +211,7 @@ fn report(
 
     let peer = rclone.median() + etcdutl.median();
     let (latest_goal, now_goal) =
-        if plain_mb / snapshot_mb > 2.0 { ("<= 0.35", "<= 0.6") } else { ("<= 0.4", "<= 1") };
+        if plain_mb / snapshot_mb > 2.0 { ("<= 0.35", "<= 0.33") } else { ("<= 0.4", "<= 0.45") };
     let peak = |restores: &Restores| restores.samples.peak_mib().unwrap_or(f64::NAN);
     let ratios = check_goals(&[
         ("latest / rclone and etcdutl", latest.samples.median() / peer, latest_goal),

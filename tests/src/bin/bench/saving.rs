@@ -17,7 +17,10 @@ use crate::{BenchRepository, NO_FSYNC, Settings, UsedEtcd, measure_restores, mea
 pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
     let megabytes = std::env::var("ETCDR_BENCH_SAVE_MB").unwrap_or("400".to_owned()).parse()?;
     let mut results = Vec::new();
-    for (compression, goal) in [(Compression::FourToOne, "<= 0.65"), (Compression::None, "<= 1")] {
+    for (compression, [save_goal, upload_goal, restore_goal]) in [
+        (Compression::FourToOne, ["<= 0.45", "<= 0.33", "<= 0.5"]),
+        (Compression::None, ["<= 0.5", "<= 0.5", "<= 0.65"]),
+    ] {
         let temp_dir = tempfile::tempdir()?;
         let dir = temp_dir.path();
         println!("\n== {megabytes} MB of a used database, saved ==");
@@ -29,24 +32,26 @@ pub(crate) async fn run(settings: &Settings) -> anyhow::Result<Value> {
         let seal = measure_zstd_and_age(settings, dir)?;
         let [rclone, upload] = measure_uploads(settings, &etcd.endpoint, &repo, &plain_file)?;
         etcd.cluster.stop().await?;
-        let [etcdutl, restore, verify, _] = measure_restores(settings, &repo, &plain_file)?;
+        let [etcdutl, restore, verify, disk_copy] = measure_restores(settings, &repo, &plain_file)?;
         let drill = measure_drills(settings, &repo)?;
 
         let after_etcdctl = |step: &Samples| etcdctl.median() + step.median();
         let ratios = [
-            ("local save / etcdctl", save.median() / etcdctl.median(), goal),
-            ("local save / with zstd and age", save.median() / after_etcdctl(&seal), "<= 1"),
+            ("local save / etcdctl", save.median() / etcdctl.median(), "-"),
+            ("local save / with zstd and age", save.median() / after_etcdctl(&seal), save_goal),
             (
                 "bucket save / etcdctl and rclone",
                 upload.median() / after_etcdctl(&rclone),
-                "<= 0.8",
+                upload_goal,
             ),
-            ("restore / etcdutl", restore.median() / etcdutl.median(), "<= 1"),
+            ("restore / etcdutl", restore.median() / etcdutl.median(), restore_goal),
             ("drill / restore", drill.median() / restore.median(), "<= 5"),
         ];
 
         let size = std::fs::metadata(&plain_file)?.len();
-        let samples = [drain, etcdctl, seal, save, rclone, upload, etcdutl, restore, verify, drill];
+        let samples = [
+            drain, etcdctl, seal, save, rclone, upload, etcdutl, restore, disk_copy, verify, drill,
+        ];
         samples.iter().for_each(|samples| samples.print(size));
         results.push(json!({
             "compression": format!("{compression:?}"),

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions;
+use etcdr_tests::workload::write_bulk;
 
 const RECIPIENT: &str = "age1standin1qqqqqqqqz5nh3f";
 const IDENTITY: &str = "AGE-PLUGIN-STANDIN-1QQQQQQQQF749KX";
@@ -55,6 +56,31 @@ fn plugin_key_encrypts_and_decrypts_and_a_missing_plugin_is_named() {
     }
     assert_eq!(backup.snapshot_ids().len(), 1);
     verify("keys/identity.txt").assert_ok();
+}
+
+/// A hardware key may need a touch for each.
+#[test]
+fn each_command_unwraps_the_key_of_a_snapshot_once() {
+    let mut backup = BackupFixture::without_repository();
+    let counting = "case $1 in *identity*) echo >>\"$HOME/unwrapped\";; esac\nwhile read";
+    let plugin = backup.path("age-plugin-standin");
+    fs::write(&plugin, PLUGIN.replacen("while read", counting, 1)).unwrap();
+    fs::set_permissions(&plugin, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::write(backup.path("plugin-recipient.txt"), RECIPIENT).unwrap();
+    fs::write(backup.path("plugin-identity.txt"), IDENTITY).unwrap();
+    backup.set_env("PATH", &backup.path(""));
+    backup.set_env("HOME", &backup.path(""));
+    backup.set_env("ETCDR_IDENTITY", &backup.path("plugin-identity.txt"));
+    backup.run(&["init", "--recipient", "plugin-recipient.txt"]).assert_ok();
+    let cluster = crate::one_member_cluster(&mut backup);
+    write_bulk(&cluster, 1, 10);
+    backup.save();
+
+    for line in ["verify latest --level=semantic", "restore latest --name=m --data-dir=data"] {
+        fs::write(backup.path("unwrapped"), "").unwrap();
+        backup.run(&line.split(' ').collect::<Vec<_>>()).assert_ok();
+        assert_eq!(fs::read_to_string(backup.path("unwrapped")).unwrap(), "\n", "{line}");
+    }
 }
 
 #[test]

@@ -6,10 +6,13 @@ use std::iter::Peekable;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
-use etcdr_repository::{Identities, ListedSegment, OpenSegment, RandomImage, Repository};
+use etcdr_repository::{
+    Identities, ListedSegment, OpenSegment, RandomImage, Repository, SealedImage,
+};
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::facts::{ImageFacts, facts};
 use etcdr_restore_engine::local::LocalFile;
+use etcdr_restore_engine::local_copy::LocalCopy;
 use etcdr_restore_engine::mvcc::{RowKey, TakeRow};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::replay::{
@@ -26,7 +29,7 @@ use etcdr_schemas::{
     Diagnose as _, ExitCode, Notice, NoticeKind, Progress, ReadAt as _, Revision, RunningSha256,
     Sha256Digest,
 };
-use etcdr_setup::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
+use etcdr_setup::support::download_cache::{DATABASES_PER_RESTORE, with_private_cache};
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -47,6 +50,7 @@ const MAX_LEASES_PER_NOTICE: usize = 5;
 
 /// The data from the repository that is needed to rebuild a recovery point.
 struct ArchiveReplayInput {
+    snapshot_data: SealedImage,
     base_snapshot: Arc<RandomImage>,
     changes: ArchivedChanges,
     /// The snapshot's checksum and the timeline ID. Together with the revision, they identify the
@@ -76,7 +80,7 @@ impl Finder<'_> {
         file: OutFile,
         progress: Arc<dyn Progress>,
     ) -> Result<WrittenPoint, Error> {
-        let repository = with_cache(self.repository, file.dir(), DATABASES_PER_RESTORE);
+        let repository = with_private_cache(self.repository, file.dir());
         let finder = self.with_repository(&repository);
 
         finder.write_or_name_segment(point, history, file, progress, &Arc::default()).await
@@ -109,8 +113,17 @@ impl Finder<'_> {
         let needs_summary = self.summarizes_records;
 
         let work = move || {
-            let ArchiveReplayInput { base_snapshot, mut changes, source_identity } = input;
-            let db = Db::open(&*base_snapshot)?.with_scratch_for(&file);
+            let ArchiveReplayInput { snapshot_data, base_snapshot, mut changes, source_identity } =
+                input;
+            let changed_bytes = changes.segments.record_bytes().unwrap_or_default();
+            let database_bytes = base_snapshot.size().saturating_add(changed_bytes);
+            let reserved = database_bytes.saturating_mul(DATABASES_PER_RESTORE);
+            let base = LocalCopy::beside(&file, &*base_snapshot, reserved);
+            if base.has_file() {
+                snapshot_data.expect_single_pass();
+            }
+
+            let db = Db::open(base)?.with_scratch_for(&file);
             let first = FirstPass::read(&db, &mut changes.segments, changes.revision, &*progress)?;
             let (target, reported) = changes.choose_target(&first.facts()?, history)?;
             let (mut file, (hash, guessed_ttls, records)) = write_in_background(file, |out| {
@@ -216,6 +229,7 @@ impl Finder<'_> {
             base_snapshot,
             changes: ArchivedChanges { segments, reported_kv_hashes, revision: point.revision },
             source_identity: format!("{} {}", image.sha256().await?, point.timeline),
+            snapshot_data: image,
         })
     }
 }

@@ -12,7 +12,7 @@ use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{Decoder, blocks_with_keys};
 use etcdr_schemas::escape::shortened;
 use etcdr_schemas::stream::TimelineId;
-use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision};
+use etcdr_schemas::{ClusterId, Diagnose as _, ExitCode, Revision, workers};
 use etcdr_setup::backup_cache::ChangeReceiveTimes;
 use etcdr_setup::support::at_rest::EncryptionConfig;
 use futures_util::StreamExt as _;
@@ -141,8 +141,8 @@ pub async fn scan_timelines(
         newest: timelines.last().map(|timeline| timeline.record.timeline.cluster_id),
     };
 
-    // Each segment that is being searched holds a block, so only one per core is.
-    let cores = &Semaphore::new(std::thread::available_parallelism().map_or(1, usize::from));
+    // Each segment that is being searched holds a block, so only one per worker is.
+    let cores = &Semaphore::new(workers::for_decoding());
     let mut reads = Vec::new();
     for (surveyed, after) in query.select_segments(timelines) {
         let query = Arc::clone(&query);

@@ -11,7 +11,7 @@ use etcdr_schemas::stream::StreamHash;
 use etcdr_schemas::{ClusterId, Notice, NoticeKind, Progress, Revision};
 use etcdr_setup::OperationError as _;
 use etcdr_setup::backup_cache::{ClusterBackupCache, is_unreadable_object};
-use etcdr_setup::support::download_cache::{DATABASES_PER_RESTORE, with_cache};
+use etcdr_setup::support::download_cache::with_private_cache;
 use etcdr_setup::support::skipped::SkippedData;
 
 use super::builder::{WrittenPoint, name_corrupt_object};
@@ -91,7 +91,7 @@ impl Finder<'_> {
         // The search reads some of the objects that the replay needs. If no file can be created,
         // the error is reported once a recovery point has been found.
         let repository = match create_file() {
-            Ok(file) => with_cache(self.repository, file.dir(), DATABASES_PER_RESTORE),
+            Ok(file) => with_private_cache(self.repository, file.dir()),
             Err(_) => self.repository.clone(),
         };
         let finder = &self.with_repository(&repository);

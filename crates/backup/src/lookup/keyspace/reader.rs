@@ -225,6 +225,19 @@ impl<'k> Reader<'k> {
         self.require_readable(needed, &self.visit_readable(choose, take)?)
     }
 
+    /// Like [`Self::visit`], for a caller that keeps the values. The scan may then hold as many as
+    /// the caller would, which saves passes.
+    pub fn visit_to_keep<T: Send>(
+        &self,
+        needed: &[Selector],
+        choose: &Choose<'_, T>,
+        take: &mut dyn FnMut(T),
+    ) -> Result<(), Error> {
+        let unread = self.rows.select_buffered(self.keyspace.max_bytes, choose, take)?;
+        *self.unread.borrow_mut() = unread.clone();
+        self.require_readable(needed, &unread)
+    }
+
     /// Like [`Self::visit`], but skips corrupt pages.
     pub fn visit_readable<T: Send>(
         &self,

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use etcdr_backup::Error;
 use etcdr_backup::archive::Finder;
@@ -12,7 +12,7 @@ use etcdr_schemas::SnapshotId;
 use tokio::task::JoinSet;
 
 use super::writes::PreviousVersions;
-use crate::diff::{DiffRules, MAX_REREAD_BYTES};
+use crate::diff::DiffRules;
 
 /// A snapshot that is downloaded in the background until it is read or dropped.
 pub(super) struct Base {
@@ -43,27 +43,20 @@ impl Base {
         self.download.join_next().await;
 
         let read = self.keyspace.read(move |reader| {
-            let chosen_bytes = AtomicUsize::new(0);
             let choose = |at: RowKey, record: &KeyValue<'_>| {
                 let key = keys.get(record.key)?;
                 let version =
                     if at.tombstone { None } else { Some((record.value.to_vec(), record.lease)) };
-                // The scan takes another pass whenever its buffer is full. The values are kept in
-                // any case, so they count toward that buffer only beyond their own limit.
-                let size = record.value.len();
-                let is_kept = chosen_bytes.fetch_add(size, Ordering::Relaxed) < MAX_REREAD_BYTES;
-                Some(((key, version), if is_kept { 0 } else { size }))
+                Some(((key, version), record.value.len()))
             };
 
             let mut previous = PreviousVersions::default();
-            reader.visit(
-                &[DiffRules::all_keys()],
-                &choose,
-                &mut |(key, version)| match version {
+            reader.visit_to_keep(&[DiffRules::all_keys()], &choose, &mut |(key, version)| {
+                match version {
                     Some((value, lease)) => previous.insert(key, value, lease != 0),
                     None => drop(previous.remove(key)),
-                },
-            )?;
+                }
+            })?;
             Ok(previous)
         });
         read.await

@@ -212,8 +212,9 @@ impl Tracker {
 }
 
 /// Judges the cases on all cores, because decoding both versions takes most of a search's time.
+/// The limits of a batch keep the wait of the async caller to a few milliseconds.
 fn judge_all(rules: &DiffRules, cases: &[Case]) -> Vec<Verdict> {
-    let cores = thread::available_parallelism().map_or(1, usize::from);
+    let cores = etcdr_schemas::workers::for_decoding();
     thread::scope(|scope| {
         let mut workers = Vec::new();
         for share in cases.chunks(cases.len().div_ceil(cores).max(1)) {

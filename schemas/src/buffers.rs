@@ -1,38 +1,57 @@
 //! A pool of large, reusable buffers.
 //!
-//! Frames and upload parts are several megabytes each and move between threads. If they were
-//! freed, they would linger in the allocator arena of the thread that created them, and memory use
-//! would depend on scheduling. With a pool, memory use is limited to the buffers in flight.
+//! Frames, chunks and upload parts are several megabytes each and move between threads. Mapping
+//! fresh memory for each would take a fifth of a restore's CPU time, and freed ones would linger in
+//! the allocator arena of the thread that created them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
 /// A pool of reusable buffers that have the same purpose and a similar size.
 #[derive(Clone)]
-pub(crate) struct BufferPool {
+pub struct BufferPool {
     idle_buffers: Arc<Mutex<Vec<Vec<u8>>>>,
     max_idle_buffers: usize,
 }
 
 impl BufferPool {
     /// Creates a pool that keeps at most `max_idle_buffers` unused buffers.
-    pub(crate) fn new(max_idle_buffers: usize) -> Self {
+    #[must_use]
+    pub fn new(max_idle_buffers: usize) -> Self {
         Self { idle_buffers: Arc::default(), max_idle_buffers }
     }
 
     /// Returns an empty buffer with at least `capacity` bytes of capacity, reusing one if possible.
-    pub(crate) fn take(&self, capacity: usize) -> Vec<u8> {
-        let idle = self.idle_buffers.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        let mut buffer = idle.unwrap_or_default();
+    #[must_use]
+    pub fn take(&self, capacity: usize) -> Vec<u8> {
+        let mut buffer = self.idle().pop().unwrap_or_default();
         buffer.clear();
-        buffer.reserve(capacity);
+        buffer.reserve_exact(capacity);
         buffer
     }
 
+    /// Returns a buffer of `len` bytes for a read to overwrite. They may be those of an earlier use.
+    #[must_use]
+    pub fn take_filled(&self, len: usize) -> Vec<u8> {
+        let Some(mut buffer) = self.idle().pop() else { return vec![0; len] };
+        buffer.reserve_exact(len.saturating_sub(buffer.len()));
+        buffer.resize(len, 0);
+        buffer
+    }
+
+    /// Frees the buffers that are not in use.
+    pub fn clear(&self) {
+        self.idle().clear();
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
+        self.idle_buffers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Returns `buffer` to the pool, or frees it if the pool is full.
-    pub(crate) fn recycle(&self, buffer: Vec<u8>) {
-        let mut idle = self.idle_buffers.lock().unwrap_or_else(PoisonError::into_inner);
+    pub fn recycle(&self, buffer: Vec<u8>) {
+        let mut idle = self.idle();
         if idle.len() < self.max_idle_buffers {
             idle.push(buffer);
         }
@@ -40,8 +59,16 @@ impl BufferPool {
 
     /// Wraps a filled buffer in `Bytes`. The buffer returns to the pool when its last reference is
     /// dropped.
-    pub(crate) fn to_pooled_bytes(&self, buffer: Vec<u8>) -> Bytes {
+    #[must_use]
+    pub fn to_pooled_bytes(&self, buffer: Vec<u8>) -> Bytes {
         Bytes::from_owner(PooledBuffer { buffer, pool: self.clone() })
+    }
+}
+
+/// Omits the contents, which may be secrets.
+impl std::fmt::Debug for BufferPool {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("BufferPool")
     }
 }
 
