@@ -34,7 +34,8 @@ use crate::{context, output, progress, resolve, times};
 ///
 /// A snapshot that was deliberately deleted from the destination is copied only if you name it.
 /// Holds are copied, but deletions are not. With --all or --since, the change archive is copied
-/// too.
+/// too. An interrupted copy of it may leave holes. Until the next run fills them, a restore that
+/// needs the missing changes is refused, and names the last point before them.
 ///
 /// To verify each copy, the command checks the snapshot data against the snapshot's manifest while
 /// reading from the source, and then reads the copy back from the destination. It writes the

@@ -172,7 +172,7 @@ fn copy_overlaps_small_snapshots_but_not_large_ones() {
 }
 
 #[test]
-fn interrupted_copy_leaves_no_gap_in_the_changes() {
+fn hole_of_an_interrupted_copy_is_refused_until_the_next_run_fills_it() {
     let aged = AgedRepository::start();
     aged.set_hours(8, true);
     let (replica, _) = aged.start_replica();
@@ -182,19 +182,36 @@ fn interrupted_copy_leaves_no_gap_in_the_changes() {
         keys.iter().map(|key| key.replace("replica/", "")).collect::<Vec<_>>()
     };
 
-    deny_write(&replica, "/packs/", 10);
+    // Nothing follows a first segment that is missing.
+    deny_write(&replica, "/packs/", 0);
     assert_ne!(run(&aged, &line).code, 0);
-    assert_eq!(packs(&replica), packs(&aged.bucket)[..10]);
+    assert_eq!(packs(&replica), [""; 0]);
+
+    let hole = packs(&aged.bucket).remove(10);
+    let denied = hole.clone();
+    replica.contents().refusal = Some(Box::new(move |operation, key| {
+        (operation == "PUT" && key.ends_with(&denied)).then_some((403, "AccessDenied"))
+    }));
+    let (output, log) = run_in_rounds(&aged, &replica, &line);
+    assert_ne!(output.code, 0);
+    let copied = packs(&replica);
+    assert!(!copied.contains(&hole) && copied.last() > Some(&hole), "{copied:?}");
+    let writes = select(&log, "PUT", "/packs/");
+    assert!(requests_in_sequence(&writes) * 3 < writes.len(), "{}", writes.len());
+
+    let first: i64 = hole.rsplit('/').next().unwrap()[..20].parse().unwrap();
+    // A later snapshot would make the hole unnecessary.
+    let manifests = replica.contents().keys_containing("/manifests/");
+    for later in &manifests[1..] {
+        replica.contents().delete(later);
+    }
+    let restore = "restore now --name=m --data-dir=data";
+    let refused = run(&aged, &format!("--config=replica.yaml --repository=replica {restore}"));
+    assert!(refused.code != 0 && refused.stderr.contains(&(first - 1).to_string()), "{refused:?}");
 
     replica.contents().refusal = None;
-    let (output, log) = run_in_rounds(&aged, &replica, &line);
-    output.assert_ok();
+    run(&aged, &line).assert_ok();
     assert_eq!(packs(&replica), packs(&aged.bucket));
-    // A kill at any moment would have left no gap either.
-    let writes = select(&log, "PUT", "/packs/");
-    assert!(writes.is_sorted_by_key(|write| write.target.clone()));
-    assert_eq!((writes.len(), requests_in_sequence(&writes)), (86, 86));
-    assert_overlapped("copy of segments", &log, 86 + 140);
 }
 
 #[test]

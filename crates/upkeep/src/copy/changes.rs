@@ -1,7 +1,8 @@
 //! Copies the change archive to another repository byte for byte.
 //!
-//! Segments are downloaded and read back side by side, but each new one is written only after the
-//! one before it. However a copy ends, it therefore leaves no gap in a timeline.
+//! A timeline's record is written first, and its segments side by side. An interrupted copy may
+//! therefore leave holes, which the next run fills. A reader finds the end of a timeline in a
+//! listing, so it takes a hole for missing changes and never for that end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -240,10 +241,19 @@ impl CopyChanges<'_> {
         should_continue: &(dyn Fn() -> bool + Send + Sync),
         copied: &mut CopiedChanges,
     ) -> Result<bool, TransferError> {
-        let jobs = due.iter().take_while(|_| should_continue()).zip(Turn::series());
-        let jobs = jobs.map(|(due, turn)| (due.segment.size, self.copy_in_turn(due, turn)));
-        let (parts, result) = self.to.overlap_copies(self.from).complete_sized(jobs).await;
-        result?;
+        // The oldest copy stands for all in `has_outdated_copies`, so no hole may precede it.
+        let mut parts = Vec::new();
+        for group in <[_; 2]>::from(due.split_at(due.len().min(1))) {
+            let jobs = group.iter().take_while(|_| should_continue()).zip(Turn::series());
+            let jobs = jobs.map(|(due, turn)| (due.segment.size, self.copy_in_turn(due, turn)));
+            let (done, result) = self.to.overlap_copies(self.from).complete_sized(jobs).await;
+            result?;
+            let is_stopped = done.len() < group.len();
+            parts.extend(done);
+            if is_stopped {
+                break;
+            }
+        }
 
         let is_complete = parts.len() == due.len();
         for part in parts {
@@ -261,12 +271,12 @@ impl CopyChanges<'_> {
         mut turn: Turn,
     ) -> Result<CopiedChanges, TransferError> {
         let mut copied = CopiedChanges::default();
-        let at_once = &mut Turn::default();
-        let write_turn = if due.is_ordered { &mut turn } else { at_once };
-        if !self.copy_if_intact(due.segment, write_turn, &mut copied).await? {
+        if due.is_ordered {
             turn.wait().await.map_err(TransferError::Target)?;
+        }
+        if !self.copy_if_intact(due.segment, &mut turn, &mut copied).await? {
             for short in &due.substitutes {
-                self.copy_if_intact(short, &mut Turn::default(), &mut copied).await?;
+                self.copy_if_intact(short, &mut turn, &mut copied).await?;
             }
         }
         turn.pass().await.map_err(TransferError::Target)?;
@@ -307,7 +317,7 @@ impl CopyChanges<'_> {
         turn: &mut Turn,
         copied: &mut CopiedChanges,
     ) -> Result<SegmentHeader, TransferError> {
-        let received = match self.to.receive_segment(self.from, segment, turn).await {
+        let received = match self.to.receive_segment(self.from, segment).await {
             // The destination has no copy record for the segment's origin yet.
             Err(TransferError::Target(RepositoryError::OtherRepository {
                 found: origin_id,
@@ -323,7 +333,7 @@ impl CopyChanges<'_> {
                 turn.wait().await.map_err(TransferError::Target)?;
                 let recorded = self.to.record_copy(&record, self.to.signer()).await;
                 recorded.map_err(TransferError::Target)?;
-                self.to.receive_segment(self.from, segment, turn).await
+                self.to.receive_segment(self.from, segment).await
             }
             received => received,
         };
@@ -384,12 +394,11 @@ impl CopyChanges<'_> {
         for segment in listed {
             let is_replacement = is_in_target(&segment);
             if was_rotated || !is_replacement {
-                let is_ordered = !is_replacement;
                 due.push(DueSegment {
                     segment,
                     substitutes: Vec::new(),
                     is_replacement,
-                    is_ordered,
+                    is_ordered: false,
                 });
             }
         }
@@ -459,8 +468,8 @@ fn without_merged<'s>(
     kept
 }
 
-/// Puts the replacements after the new segments, newest first. They leave no gap, so only the
-/// oldest waits for the others.
+/// Puts the replacements after the new segments, newest first. Only the oldest waits for the
+/// others.
 fn in_order(due: Vec<DueSegment<'_>>) -> Vec<DueSegment<'_>> {
     let (mut replacements, mut ordered): (Vec<_>, Vec<_>) =
         due.into_iter().partition(|it| it.is_replacement);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use etcdr_repository::{
     Error, Location, PackedBlocks, PublicKey, Recipients, Repository, SealedSegment, SigningKey,
-    TransferError, Turn, sign,
+    TransferError, sign,
 };
 use etcdr_restore_engine::mvcc::{KeyValue, RowKey};
 use etcdr_restore_engine::segment::{Decoder, EncodedSegment, Encoder, deletion};
@@ -299,7 +299,7 @@ async fn foreign_segment_is_trusted_only_with_a_signed_copy_record() {
 
         // A deliberate copy succeeds only if the origin is authorized, even when it replaces a
         // replayed segment.
-        match pair.to.receive_segment(&pair.from, &originals[0], &mut Turn::default()).await {
+        match pair.to.receive_segment(&pair.from, &originals[0]).await {
             Ok(_) => assert!(is_trusted, "{name}"),
             Err(TransferError::Target(Error::OtherRepository { .. })) => {
                 assert!(!is_trusted, "{name}");
