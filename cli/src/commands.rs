@@ -331,7 +331,8 @@ impl Cli {
                 // `stream run` is a daemon that runs next to a member, like an agent.
                 if !matches!(command, Command::Stream(stream::Command::Run(_))) {
                     self.global.settings.enable_fast_downloads();
-                    etcdr_schemas::workers::use_all_cores();
+                    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+                    etcdr_schemas::workers::use_cores(cores);
                 }
                 Ok(())
             }

@@ -31,7 +31,7 @@ impl BufferPool {
         buffer
     }
 
-    /// Returns a buffer of `len` bytes for a read to overwrite. They may be those of an earlier use.
+    /// Returns a buffer of `len` bytes for a read to overwrite. They may be left from earlier.
     #[must_use]
     pub fn take_filled(&self, len: usize) -> Vec<u8> {
         let Some(mut buffer) = self.idle().pop() else { return vec![0; len] };

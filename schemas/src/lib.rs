@@ -30,8 +30,7 @@
 //!
 //! Invariants:
 //!
-//! - This crate does no I/O, never waits, and uses neither a clock nor random numbers. It asks the
-//!   system only for the number of cores.
+//! - This crate does no I/O, never waits, and uses neither a clock nor random numbers.
 //! - Manifests, deletion log pages and `etcdr.json` have a format version. The version is read
 //!   first, so that an object in a newer format is reported as unsupported rather than corrupt.
 //!   Unknown fields in these objects and in holds are preserved, because an older version of etcdr

@@ -1,10 +1,9 @@
 //! The number of threads that share one piece of work.
 //!
 //! A process uses two, so that an agent leaves the other cores to etcd. A command for which a user
-//! is waiting calls [`use_all_cores`]. Each worker holds about 8 MiB.
+//! is waiting calls [`use_cores`]. Each worker holds about 8 MiB.
 
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// One worker can compute while another waits for its input, even on a single core.
 const MIN_WORKERS: usize = 2;
@@ -13,33 +12,21 @@ const MAX_PAGE_WORKERS: usize = 4;
 /// More threads that decode would outrun the one that consumes their results.
 const MAX_DECODERS: usize = 8;
 
-static USES_ALL_CORES: AtomicBool = AtomicBool::new(false);
+static CORES: AtomicUsize = AtomicUsize::new(1);
 
-/// Lets the number of workers follow the cores from now on.
-pub fn use_all_cores() {
-    USES_ALL_CORES.store(true, Ordering::Relaxed);
-}
-
-/// Returns the number of cores that the process may use, which respects a container's CPU limit.
-#[must_use]
-pub fn cores() -> usize {
-    static CORES: LazyLock<usize> =
-        LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
-    *CORES
+/// Lets the number of workers follow this number of cores from now on.
+pub fn use_cores(cores: usize) {
+    CORES.store(cores, Ordering::Relaxed);
 }
 
 /// Returns the number of threads that read and check the pages of a database.
 #[must_use]
 pub fn for_pages() -> usize {
-    usable_cores().clamp(MIN_WORKERS, MAX_PAGE_WORKERS)
+    CORES.load(Ordering::Relaxed).clamp(MIN_WORKERS, MAX_PAGE_WORKERS)
 }
 
 /// Returns the number of threads that decode frames, segments or objects.
 #[must_use]
 pub fn for_decoding() -> usize {
-    usable_cores().clamp(MIN_WORKERS, MAX_DECODERS)
-}
-
-fn usable_cores() -> usize {
-    if USES_ALL_CORES.load(Ordering::Relaxed) { cores() } else { 1 }
+    CORES.load(Ordering::Relaxed).clamp(MIN_WORKERS, MAX_DECODERS)
 }

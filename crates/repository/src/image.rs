@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicBool;
 use bytes::Bytes;
 use etcdr_schemas::buffers::BufferPool;
 use etcdr_schemas::manifest::{ChunkList, Codec, Compression, Encryption, Image};
-use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId, workers};
+use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
 use hashing_writer::StoredObjectChecksums;
 use object_store::path::Path;
 use opened::OpenedSnapshotData;
@@ -69,7 +69,7 @@ impl SealOptions {
     /// cores.
     #[must_use]
     pub fn new(recipients: Option<Recipients>) -> Self {
-        let cores = workers::cores();
+        let cores = std::thread::available_parallelism().map_or(2, usize::from);
         Self { level: DEFAULT_LEVEL, recipients, workers: cores.clamp(2, 4), spool: None }
     }
 

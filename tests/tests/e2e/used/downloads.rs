@@ -100,11 +100,10 @@ fn replay_reuses_the_manifest_of_its_search() {
     let (backup, bucket) = ARCHIVE.serve();
     backup.run(&["restore", "now", "--name", "m", "--data-dir", "data"]).assert_ok();
 
-    // After the search, only the highest revision needs a manifest.
     let log = bucket.take_log();
     let later = log.iter().skip_while(|it| !it.target.contains("/images/"));
     let later = later.filter(|it| it.target.contains("/manifests/"));
-    assert_eq!(later.map(|it| &it.operation).collect::<Vec<_>>(), ["LIST", "GET"]);
+    assert_eq!(later.count(), 0, "{log:#?}");
 }
 
 /// The quick tier runs every command on `now`, restores of every recovery point, and the commands

@@ -163,8 +163,7 @@ fn a_damaged_manifest_is_reported_and_does_not_hide_the_others() {
 
 #[test]
 fn manifests_that_contradict_the_image_or_themselves_are_refused() {
-    let changes: [fn(&mut Value); 6] = [
-        |value| value["image"]["stored_sha256"] = Value::from("00".repeat(32)),
+    let changes: [fn(&mut Value); 5] = [
         |value| value["image"]["plain_sha256"] = Value::from("00".repeat(32)),
         |value| value["image"]["stored_size"] = Value::from(1),
         |value| value["revision"] = Value::from(1),
@@ -178,6 +177,21 @@ fn manifests_that_contradict_the_image_or_themselves_are_refused() {
         assert_eq!(output.code, 20, "change {number}: {output:?}");
         assert_restore_and_export_fail(&backup, 20);
     }
+}
+
+/// The chunk checksums prove each byte, so a restore hashes the whole object only without them.
+#[test]
+fn wrong_checksum_of_the_whole_object_fails_every_check_and_a_restore_without_chunk_checksums() {
+    let (backup, _) = backup_with_snapshot(versions::newest());
+    edit_manifest(&backup, |value| value["image"]["stored_sha256"] = Value::from("00".repeat(32)));
+    for level in ["object", "content", "semantic"] {
+        backup.run(&["verify", "latest", "--level", level]).assert_code(20);
+        backup.run(&["audit", "--level", level]).assert_code(20);
+    }
+    backup.run(&["snapshot", "export", "latest", &backup.path("proven.db")]).assert_ok();
+
+    edit_manifest(&backup, |value| drop(value["image"].as_object_mut().unwrap().remove("pieces")));
+    assert_restore_and_export_fail(&backup, 20);
 }
 
 /// The object key in a manifest is untrusted input, and must not lead outside the repository.
