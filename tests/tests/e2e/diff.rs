@@ -245,7 +245,7 @@ fn custom_kinds_and_labels_select_the_same_objects_in_each_command() {
 
 /// Every lookup also finds the end of the archive, whose headers only the last hour needs anyway.
 #[test]
-#[ignore = "long: archives eight hours of changes"]
+#[ignore = "long: archives nine hours of changes"]
 fn old_hour_costs_no_more_requests_as_the_archive_grows() {
     let bucket = MemoryBucket::start();
     let mut backup = BackupFixture::with_repository(memory_bucket::URL, &bucket.env());
@@ -253,7 +253,7 @@ fn old_hour_costs_no_more_requests_as_the_archive_grows() {
 
     let mut hours = Vec::new();
     let mut counts = Vec::new();
-    for hour in 0..8 {
+    for hour in 0..9 {
         let (variable, library) = shifted_clock_env(backup.dir(), hour * 3600);
         backup.set_env(&variable, &library);
         backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
@@ -270,7 +270,8 @@ fn old_hour_costs_no_more_requests_as_the_archive_grows() {
         }
         agents[0].kill();
         hours.push(points);
-        if hour < 5 {
+        // Before that, the end of the archive shares some headers with the old hour.
+        if hour < 6 {
             continue;
         }
 
