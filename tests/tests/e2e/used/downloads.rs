@@ -138,6 +138,7 @@ fn check_rows(is_selected: fn(&str, &str, Disk) -> bool) {
             let max_bytes = max_downloaded_bytes(stored, name, access, disk);
             let line = line.replace("NAME", name);
             let line = line.replace("restore latest", "restore latest --snapshot-only");
+            let line = line.replace("export latest", "export latest --snapshot-only");
             let (bytes, error) = run_command(&backup, &line, disk, max_bytes);
 
             let ratio = bytes as f64 / stored as f64;
