@@ -400,7 +400,8 @@ impl ChildPageCursor {
 
     /// Returns the number of pages from `id` onward that are worth reading together.
     fn read_ahead_page_count(&self, id: u64) -> u64 {
-        read_ahead_pages(id, self.ids.get(self.next..).unwrap_or_default().iter().copied())
+        let following = self.ids.get(self.next..).unwrap_or_default().iter().copied();
+        read_ahead_pages(id, following, false)
     }
 }
 
@@ -473,7 +474,6 @@ impl<R: ReadAt> Db<R> {
 
         let page_size = u64::from(self.page_size());
         let offset = id * page_size;
-        let read_ahead = if self.source.has_cheap_seeks() { 0 } else { read_ahead };
         let read_ahead =
             read_ahead.min(MAX_READ_AHEAD_BYTES).min(self.size() - offset).max(page_size);
         if window.slice(offset, page_size).is_none() {
@@ -567,12 +567,17 @@ impl ReadWindow {
 }
 
 /// Returns the number of pages from `first` onward that are worth reading together, given the IDs
-/// of the pages needed next.
-pub(crate) fn read_ahead_pages(first: u64, following: impl Iterator<Item = u64>) -> u64 {
+/// of the pages needed next. If seeks are cheap, no page between them is worth copying.
+pub(crate) fn read_ahead_pages(
+    first: u64,
+    following: impl Iterator<Item = u64>,
+    has_cheap_seeks: bool,
+) -> u64 {
+    let max_gap = if has_cheap_seeks { 1 } else { MAX_READ_AHEAD_GAP_PAGES };
     let max_pages = MAX_READ_AHEAD_BYTES / 1024;
     let mut last = first;
     for id in following {
-        if id <= last || id - last > MAX_READ_AHEAD_GAP_PAGES || id - first >= max_pages {
+        if id <= last || id - last > max_gap || id - first >= max_pages {
             break;
         }
         last = id;

@@ -227,7 +227,8 @@ impl<'a, R: ReadAt> PageReader<'a, R> {
 
                 let following =
                     group.get(position + 1..).unwrap_or_default().iter().map(|(page, _)| *page);
-                let read_ahead = read_ahead_pages(page, following) * u64::from(self.db.page_size());
+                let pages = read_ahead_pages(page, following, self.db.source().has_cheap_seeks());
+                let read_ahead = pages * u64::from(self.db.page_size());
                 let loaded = if is_damaged {
                     Err(Problem::Unreadable)
                 } else {
