@@ -11,13 +11,14 @@ use bytes::Bytes;
 use etcdr_schemas::buffers::BufferPool;
 use etcdr_schemas::manifest::{ChunkList, Codec, Compression, Encryption, Image};
 use etcdr_schemas::{ClusterName, Sha256Digest, SnapshotId};
+use frames::Hashes;
 use hashing_writer::StoredObjectChecksums;
 use object_store::path::Path;
 use opened::OpenedSnapshotData;
 use random::RandomImage;
 use seal::{EncodingPipeline, EncodingPipelineSetup, FrameBufferPools, PipelineInput, Tap};
 use seek_table::FRAME_SIZE;
-use sequential::{ObjectCheck, VerifiedFrames};
+use sequential::VerifiedFrames;
 use spool::{Spool, UploadRoute};
 use stored::StoredSnapshotObject;
 use tokio::runtime::Handle;
@@ -382,18 +383,23 @@ impl SealedImage {
     /// The iterator blocks, so do not use it in async code. Its I/O errors wrap a [`crate::Error`].
     #[must_use]
     pub fn chunks(&self) -> PlainChunks {
-        self.verified_chunks(ObjectCheck::WithoutChunkChecksums)
+        // The checksums of the chunks prove the same about each byte as that of the object.
+        if self.opened_data.stored_object.verifies_chunks() {
+            self.verified_chunks(Hashes::Frames)
+        } else {
+            self.audited_chunks()
+        }
     }
 
     /// Like [`Self::chunks`], but also confirms the manifest's SHA-256 of the stored object.
     #[must_use]
     pub fn audited_chunks(&self) -> PlainChunks {
-        self.verified_chunks(ObjectCheck::Always)
+        self.verified_chunks(Hashes::FramesAndObject)
     }
 
-    fn verified_chunks(&self, check: ObjectCheck) -> PlainChunks {
+    fn verified_chunks(&self, hashes: Hashes) -> PlainChunks {
         let opened = Arc::clone(&self.opened_data);
-        let frames = std::iter::once_with(move || VerifiedFrames::start(opened, check));
+        let frames = std::iter::once_with(move || VerifiedFrames::start(opened, hashes));
         PlainChunks::new(Some(self.plain_size()), frames.flatten())
     }
 

@@ -71,12 +71,13 @@ impl FrameDecoder {
 }
 
 /// What a read of all frames hashes, apart from the chunks.
-#[derive(Clone, Copy)]
-pub(super) struct Hashes {
-    /// Whether each frame is hashed from its stored states.
-    pub(super) frames: bool,
-    /// Whether the whole stored object is compared with the manifest's SHA-256.
-    pub(super) object: bool,
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Hashes {
+    None,
+    /// Each frame, from its stored states.
+    Frames,
+    /// Also the whole stored object, which is compared with the manifest's SHA-256.
+    FramesAndObject,
 }
 
 /// A frame of the snapshot file.
@@ -103,9 +104,11 @@ impl FramesInOrder {
             let (opened, mut decoder) = (Arc::clone(&for_workers), FrameDecoder::new()?);
             Ok(Box::new(move |(index, parts)| {
                 let bytes = decoder.decode(&opened, index, parts)?;
+                if hashes == Hashes::None {
+                    return Ok(Frame { bytes, hash_states: None });
+                }
                 let states = SectionHashStates::parse_from_frame_start(&decoder.compressed);
-                let hash_states =
-                    states.filter(|_| hashes.frames).and_then(|states| states.hash_frame(&bytes));
+                let hash_states = states.and_then(|states| states.hash_frame(&bytes));
                 Ok(Frame { bytes, hash_states })
             }))
         });
@@ -148,7 +151,7 @@ fn submit_frames(
         opened,
         chunks: Some(opened.stream_stored_bytes()),
         offset: 0,
-        hasher: hashes.object.then(Hasher::default),
+        hasher: (hashes == Hashes::FramesAndObject).then(Hasher::default),
     };
 
     let mut parts = VecDeque::<StoredPart>::new();

@@ -145,8 +145,9 @@ impl Drop for RandomImage {
         // Chunks cached by a few reads are useful for the full pass that follows. After a full
         // pass, no other pass follows, so free them.
         let frame_count = self.opened_data.seek_table.frames().len();
-        self.lock_cache().frames.clear();
-        if self.lock_cache().decompressed_count >= frame_count.max(MAX_CACHED_FRAMES) {
+        let mut cache = self.lock_cache();
+        cache.frames.clear();
+        if cache.decompressed_count >= frame_count.max(MAX_CACHED_FRAMES) {
             self.opened_data.stored_object.clear_cache();
         }
         self.opened_data.stored_object.buffers().clear();
@@ -167,8 +168,7 @@ impl ReadAt for RandomImage {
     }
 
     fn read_in_order(&self) -> Chunks<'_> {
-        let hashes = Hashes { frames: false, object: false };
-        let frames = FramesInOrder::start(&self.opened_data, hashes);
+        let frames = FramesInOrder::start(&self.opened_data, Hashes::None);
         Box::new(frames.map(|frame| Ok(frame.map_err(Error::into_io)?.bytes)))
     }
 

@@ -17,15 +17,6 @@ use super::opened::OpenedSnapshotData;
 use super::seek_table::FrameHashStates;
 use crate::error::{Error, Result};
 
-/// When a read compares the whole stored object with the manifest's SHA-256.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ObjectCheck {
-    /// Only if there are no chunk checksums, which prove the same about each byte.
-    WithoutChunkChecksums,
-    /// Always, which also confirms the manifest's value.
-    Always,
-}
-
 /// The verified frames of the snapshot file.
 pub(super) struct VerifiedFrames {
     opened: Arc<OpenedSnapshotData>,
@@ -36,10 +27,9 @@ pub(super) struct VerifiedFrames {
 }
 
 impl VerifiedFrames {
-    pub(super) fn start(opened: Arc<OpenedSnapshotData>, check: ObjectCheck) -> Self {
-        let object = check == ObjectCheck::Always || !opened.stored_object.verifies_chunks();
+    pub(super) fn start(opened: Arc<OpenedSnapshotData>, hashes: Hashes) -> Self {
         Self {
-            frames: FramesInOrder::start(&opened, Hashes { frames: true, object }),
+            frames: FramesInOrder::start(&opened, hashes),
             frames_left: opened.seek_table.frames().len(),
             hasher: RunningSha256::new(),
             has_ended: false,

@@ -234,8 +234,7 @@ impl<'k> Reader<'k> {
         take: &mut dyn FnMut(T),
     ) -> Result<(), Error> {
         let unread = self.rows.select_buffered(self.keyspace.max_bytes, choose, take)?;
-        *self.unread.borrow_mut() = unread.clone();
-        self.require_readable(needed, &unread)
+        self.require_readable(needed, &self.record_unread(unread))
     }
 
     /// Like [`Self::visit`], but skips corrupt pages.
@@ -244,9 +243,12 @@ impl<'k> Reader<'k> {
         choose: &Choose<'_, T>,
         take: &mut dyn FnMut(T),
     ) -> Result<Unread, Error> {
-        let unread = self.rows.select_readable(choose, take)?;
-        *self.unread.borrow_mut() = unread.clone();
-        Ok(unread)
+        Ok(self.record_unread(self.rows.select_readable(choose, take)?))
+    }
+
+    fn record_unread(&self, unread: Unread) -> Unread {
+        self.unread.borrow_mut().clone_from(&unread);
+        unread
     }
 
     /// Returns the records, to read single ones by their revisions.
