@@ -45,11 +45,12 @@ const COMMANDS: [&str; 23] = [
     "restore now --data-dir={out}",
     "undelete now /new",
     "recover --manifests={out}",
-    "drill latest",
-    "drill history",
     "audit",
     "snapshot hold latest --reason=benchmark",
     "snapshot save",
+    // A drill rejects the generated manifests, so it tests the snapshot that was just saved.
+    "drill latest",
+    "drill history",
 ];
 
 const ROTATE: &str = "key rotate --identity=keys/identity.txt --identity=new/identity.txt";
