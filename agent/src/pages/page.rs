@@ -4,7 +4,8 @@
 use etcdr_node::survey::parse_alarm;
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    BreakReport, CopyStatus, MemberStatus, ScheduleStatus, StatusReport, UpkeepTask,
+    BreakReport, CopyStatus, MemberStatus, PruneStatus, QuotaStatus, ScheduleStatus, StatusReport,
+    StoredStatus, UpkeepTask, VerifyStatus,
 };
 use etcdr_schemas::units::format_bytes;
 use maud::{Html, html};
@@ -32,12 +33,7 @@ pub fn render(report: &StatusReport, breaks: &[BreakReport]) -> String {
         }
         (headline::health_card(report, health))
         (headline::warnings(report, health))
-        div.cards {
-            (repository_card(report))
-            (verification_card(report))
-            (prune_card(report))
-            (quota_card(report))
-        }
+        (cards(report))
         (upkeep(report))
         (snapshot_history(report))
         @if !breaks.is_empty() { (history_breaks(breaks)) }
@@ -126,6 +122,20 @@ fn history_breaks(breaks: &[BreakReport]) -> Html {
 
 // The summary cards.
 
+/// Renders the cards that have something to show.
+fn cards(report: &StatusReport) -> Html {
+    let cards = [
+        report.stored.as_ref().map(|stored| repository_card(report, stored)),
+        report.last_verify.as_ref().map(|verification| verification_card(report, verification)),
+        report.last_prune.as_ref().map(|prune| prune_card(report, prune)),
+        report.quota.as_ref().map(|quota| quota_card(report, quota)),
+    ];
+    if cards.iter().all(Option::is_none) {
+        return Html::default();
+    }
+    html! { div.cards { @for card in cards.into_iter().flatten() { (card) } } }
+}
+
 /// Renders a summary card. `class` is the CSS class that colors `value`.
 fn card(title: &str, class: &str, value: &str, detail: &str) -> Html {
     html! {
@@ -137,10 +147,8 @@ fn card(title: &str, class: &str, value: &str, detail: &str) -> Html {
     }
 }
 
-fn repository_card(report: &StatusReport) -> Html {
+fn repository_card(report: &StatusReport, stored: &StoredStatus) -> Html {
     const TITLE: &str = "Repository";
-    let Some(stored) = &report.stored else { return card(TITLE, "", "–", "not listed yet") };
-
     let value = counted(stored.snapshots, "snapshot");
     let listed = relative(stored.at, report.at);
     if report.store.as_ref().is_some_and(|store| store.gone) {
@@ -155,12 +163,8 @@ fn repository_card(report: &StatusReport) -> Html {
     card(TITLE, "", &value, &detail)
 }
 
-fn verification_card(report: &StatusReport) -> Html {
+fn verification_card(report: &StatusReport, verification: &VerifyStatus) -> Html {
     const TITLE: &str = "Last verification";
-    let Some(verification) = &report.last_verify else {
-        return card(TITLE, "", "–", "none since the agent started");
-    };
-
     let when = relative(verification.at, report.at);
     if let Some(failure) = &verification.failure {
         let detail = error_detail(report, &["verify.failed"], failure, &when);
@@ -174,12 +178,8 @@ fn error_detail(report: &StatusReport, codes: &[&str], error: &str, when: &str) 
     if report.has_warning(codes) { when.to_owned() } else { format!("{error} ({when})") }
 }
 
-fn prune_card(report: &StatusReport) -> Html {
+fn prune_card(report: &StatusReport, prune: &PruneStatus) -> Html {
     const TITLE: &str = "Prune by this agent";
-    let Some(prune) = &report.last_prune else {
-        return card(TITLE, "", "–", "none since the agent started");
-    };
-
     let when = relative(prune.at, report.at);
     if let Some(error) = &prune.error {
         let detail = error_detail(report, &["prune.failed", "store.failed"], error, &when);
@@ -193,10 +193,7 @@ fn prune_card(report: &StatusReport) -> Html {
     card(TITLE, "", &format!("{} deleted", prune.deleted), &detail)
 }
 
-fn quota_card(report: &StatusReport) -> Html {
-    const TITLE: &str = "etcd quota";
-    let Some(quota) = &report.quota else { return card(TITLE, "", "–", "unknown") };
-
+fn quota_card(report: &StatusReport, quota: &QuotaStatus) -> Html {
     let value = match quota.seconds_left {
         _ if report.refuses_writes() => "Writes refused".to_owned(),
         None => "No forecast".to_owned(),
@@ -207,7 +204,7 @@ fn quota_card(report: &StatusReport) -> Html {
     let (size, limit) = (format_bytes(quota.size), format_bytes(quota.quota));
     html! {
         section {
-            h2 { (TITLE) }
+            h2 { "etcd quota" }
             b { (value) }
             p { (size) " of " (limit) ", " (percent) "\u{a0}%" }
             meter aria-label="quota usage" max="100" low="70" high="85" optimum="0"

@@ -51,6 +51,17 @@ fn page_describes_the_health_in_words() {
 }
 
 #[test]
+fn page_has_no_card_without_a_value() {
+    let mut report = healthy_agent().report(noon());
+    assert!(pages::render(&report, &[]).contains("Last verification"));
+    report.last_verify = None;
+    let page = pages::render(&report, &[]);
+    assert!(page.contains("etcd quota") && !page.contains("Last verification"), "{page}");
+
+    assert!(!pages::render(&new_agent("a").report(noon()), &[]).contains("class=\"cards\""));
+}
+
+#[test]
 fn pruned_snapshots_do_not_appear_as_an_outage_in_the_chart() {
     let age_line = |page: &str| {
         let start = page.find("<polyline class=\"saw\"").expect("the line of ages");
