@@ -36,6 +36,7 @@ pub mod detect;
 pub mod egress;
 pub mod error;
 pub mod etcd_log;
+pub mod etcd_overrides;
 pub mod external_etcd;
 pub(crate) mod file_flags;
 pub mod file_repairs;

@@ -9,9 +9,10 @@ use std::path::Path;
 
 use chrono::{DateTime, Utc};
 use etcdr_backup::save::host_files;
-use etcdr_platform::collection;
 use etcdr_platform::detect::server_token_file;
+use etcdr_platform::etcd_overrides::durable_resources_elsewhere;
 use etcdr_platform::systemd::units::unit_using_port;
+use etcdr_platform::{MANIFESTS, collection};
 use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
@@ -58,6 +59,7 @@ pub async fn examine_for(
     checker.check_heartbeat_url();
     if task.is_none() {
         checker.check_http_port();
+        checker.check_etcd_overrides();
     }
 
     checker.checks
@@ -328,6 +330,26 @@ impl ConfigChecker<'_> {
         } else if let Some(unit) = unit_using_port(&default).filter(|_| address.is_empty()) {
             let detail = format!("the agent runs without HTTP, because {unit} uses {default}");
             self.record_result("agent.http", Checked::Skipped, detail, advice);
+        }
+    }
+
+    /// Checks that this host's API server keeps nothing of lasting value in another etcd.
+    fn check_etcd_overrides(&mut self) {
+        const NAME: &str = "etcd.overrides";
+        let endpoint = &self.settings.config.etcd.endpoint;
+        match durable_resources_elsewhere(Path::new(MANIFESTS), endpoint) {
+            Ok(resources) if resources.is_empty() => {}
+            Ok(resources) => {
+                let detail = format!(
+                    "these backups lack {}, which --etcd-servers-overrides keeps in another etcd",
+                    resources.join(", ")
+                );
+                let advice = "Back up that etcd too, with agents that use another cluster name.";
+                self.record_result(NAME, Checked::Warning, detail, Some(advice.into()));
+            }
+            Err(error) => {
+                self.record_skipped(NAME, &format!("cannot read the API server's flags: {error}"));
+            }
         }
     }
 

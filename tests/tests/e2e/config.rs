@@ -9,6 +9,7 @@ mod drills;
 mod etcd;
 mod file_notes;
 mod node;
+mod overrides;
 mod repository;
 mod secrets;
 mod stream;

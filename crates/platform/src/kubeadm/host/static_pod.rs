@@ -129,6 +129,11 @@ impl StaticPod {
         self.flags.iter().rfind(|(flag, _)| flag == name).map(|(_, value)| value.as_str())
     }
 
+    /// Returns the value of each occurrence of a flag.
+    pub(crate) fn flag_values(&self, name: &str) -> impl Iterator<Item = &str> {
+        self.flags.iter().filter(move |(flag, _)| flag == name).map(|(_, value)| value.as_str())
+    }
+
     /// Returns the arguments that the container's process is started with.
     pub(crate) fn arguments(&self) -> Vec<String> {
         self.command_line.iter().skip(1).cloned().collect()
