@@ -9,7 +9,8 @@ use std::path::{Component, Path, PathBuf};
 use chrono::{DateTime, Utc};
 use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{
-    History, PlannedBump, PlannedMember, PlannedRebuild, RestorePlan, Salvage,
+    CheckStep, History, KubernetesFacts, PlannedBump, PlannedMember, PlannedRebuild, RestorePlan,
+    Salvage,
 };
 use etcdr_schemas::{
     EtcdVersion, HasNotices as _, MemberId, Notice, NoticeKind, RaftIndex, Revision, Sha256Digest,
@@ -105,6 +106,10 @@ pub struct RestoreOptions {
     pub has_receipt_in_volume: bool,
     /// The name that always refers to the source, if it is in a repository.
     pub pinned_name: Option<String>,
+    /// The names of the source and of its cluster's last recovery point, if that one is later.
+    pub discarded_period: Option<[String; 2]>,
+    /// The flags with which a printed command reads the repository, each after a space.
+    pub repository_flags: String,
     /// The current time, used to name staging directories and directories that are moved aside.
     pub now: DateTime<Utc>,
 }
@@ -135,6 +140,8 @@ impl RestoreOptions {
             owner: None,
             has_receipt_in_volume: false,
             pinned_name: None,
+            discarded_period: None,
+            repository_flags: String::new(),
             now,
         }
     }
@@ -153,6 +160,7 @@ pub struct Plan {
     pub(crate) replace_existing_data: bool,
     pub(crate) skip_hash_check: bool,
     pub(crate) keep_alarms: bool,
+    pub(crate) repository_flags: String,
     pub(crate) now: DateTime<Utc>,
 }
 
@@ -259,9 +267,6 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
     check_targets(&cluster, &options.targets)?;
 
     let is_kubernetes = rebuild.as_ref().is_some_and(|rebuild| rebuild.kubernetes);
-    let keeps_leases = !options.selection.drop_leases;
-    let checklist = is_kubernetes
-        .then(|| kubernetes::post_restore_checklist(None, bump.is_some(), keeps_leases));
     let mut report = RestorePlan {
         source: source.label.clone(),
         pinned_name: options.pinned_name.clone(),
@@ -279,13 +284,18 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         notes: Vec::new(),
         notices: Vec::new(),
         rebuild,
-        checklist: checklist.unwrap_or_default(),
+        checklist: Vec::new(),
+        discarded_period: None,
         comparison: None,
         member_commands: Vec::new(),
         join_commands: commands::member_add_commands(&cluster, &source.members),
         salvage,
     };
 
+    if is_kubernetes {
+        report.discarded_period.clone_from(&options.discarded_period);
+        report.checklist = checklist_for(&report, None, &options.repository_flags);
+    }
     report.steps = describe_restore_steps(&report, &source, &options);
     report.add_notices(notices);
     report.add_notices([cluster.notices(), source.warnings(options.keep_alarms)].concat());
@@ -309,8 +319,20 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
         replace_existing_data: options.replace,
         skip_hash_check: options.skip_hash_check,
         keep_alarms: options.keep_alarms,
+        repository_flags: options.repository_flags,
         now: options.now,
     })
+}
+
+/// Returns the checklist for a restore of Kubernetes data, with the counts of any `facts`.
+pub(crate) fn checklist_for(
+    report: &RestorePlan,
+    facts: Option<&KubernetesFacts>,
+    repository_flags: &str,
+) -> Vec<CheckStep> {
+    let keeps_leases = report.rebuild.as_ref().is_none_or(|rebuild| !rebuild.drop_leases);
+    let diff = report.infrastructure_diff().map(|command| format!("{command}{repository_flags}"));
+    kubernetes::post_restore_checklist(facts, report.bump.is_some(), keeps_leases, diff.as_deref())
 }
 
 /// Checks that the data can get the target version, and returns a warning if it is untested.
@@ -837,6 +859,8 @@ mod tests {
             owner: None,
             has_receipt_in_volume: false,
             pinned_name: None,
+            discarded_period: None,
+            repository_flags: String::new(),
             now: Utc.with_ymd_and_hms(2026, 11, 22, 7, 0, 0).unwrap(),
         };
         RestoreRequest { source: test_source(), options, notices: Vec::new(), salvage: None }

@@ -412,7 +412,10 @@ impl Args {
         }
 
         let history = self.revision_history_to_keep(built.is_some());
-        let options = self.build_restore_options(command, name, history, members, bump)?;
+        let mut options = self.build_restore_options(command, name, history, members, bump)?;
+        if self.file.is_none() {
+            options.repository_flags = command::repository_flags(global)?;
+        }
         Ok((opened.plan(options)?, built))
     }
 

@@ -36,7 +36,7 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::units::format_point_time;
-use etcdr_schemas::{ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId};
+use etcdr_schemas::{ClusterId, ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId};
 use etcdr_setup::Clock;
 use etcdr_setup::support::download_cache::with_private_cache;
 use etcdr_setup::support::file_stamp::FileStamp;
@@ -74,6 +74,8 @@ pub struct OpenedSource {
     /// The highest revision that clients of the old cluster may have seen. The new cluster must
     /// start above it.
     highest_seen_revision: Option<Revision>,
+    /// The pinned name of the source, and the etcd cluster that it is a backup of.
+    origin: Option<(String, ClusterId)>,
     /// The time at which the snapshot was taken, if known.
     taken_at: Option<DateTime<Utc>>,
     notices: Vec<Notice>,
@@ -163,7 +165,8 @@ pub(crate) async fn open_stored_snapshot(
     let notices = [v2_keys_warning(&manifest), untrusted_revisions_notice(&highest), later_changes];
     let notices = notices.into_iter().flatten().collect();
     let is_last_snapshot = listing.ids.first() == Some(id);
-    Ok(OpenedSource { highest_seen_revision, notices, is_last_snapshot, ..opened })
+    let origin = manifest.cluster_id.map(|cluster_id| (id.to_string(), cluster_id));
+    Ok(OpenedSource { highest_seen_revision, origin, notices, is_last_snapshot, ..opened })
 }
 
 /// Returns a note if the change archive has changes that are newer than a snapshot.
@@ -309,6 +312,7 @@ async fn open_written_point_in_time(
             .into_iter()
             .flatten()
             .collect(),
+        origin: Some((point.pinned_name(), point.timeline.cluster_id)),
         taken_at: point.at,
         written_records: written.records.clone(),
         is_last_snapshot: listing.ids.first() == Some(&point.base),
@@ -331,6 +335,7 @@ impl OpenedSource {
             source,
             bytes,
             highest_seen_revision: None,
+            origin: None,
             taken_at: None,
             notices: Vec::new(),
             salvage: None,
@@ -402,6 +407,7 @@ impl OpenedSource {
             source,
             bytes,
             highest_seen_revision: highest_seen,
+            origin,
             taken_at,
             mut notices,
             salvage,
@@ -430,6 +436,12 @@ impl OpenedSource {
                 .max(from_backups);
         }
         options.selection.taken_at = options.selection.taken_at.or(taken_at);
+        // The restored cluster has another ID, so its backups do not change what the names mean.
+        if let Some((name, cluster_id)) = origin
+            && highest_seen > Some(source.facts.revision)
+        {
+            options.discarded_period = Some([name, SnapshotName::now_of(cluster_id).to_string()]);
+        }
 
         let plan = plan::plan(RestoreRequest { source, options, notices, salvage })?;
         Ok(PlannedRestore { plan, written_records, bytes, temporary_file, stamp, is_last_snapshot })

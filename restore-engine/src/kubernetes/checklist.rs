@@ -94,11 +94,12 @@ impl ChecklistCounter {
 }
 
 /// Returns the post-restore checklist. A plan has no `facts` yet, so only the checklist in a
-/// receipt includes counts.
+/// receipt includes counts. `diff` is the command that names the nodes and volumes which differ.
 pub(crate) fn post_restore_checklist(
     facts: Option<&KubernetesFacts>,
     is_bumped: bool,
     keeps_leases: bool,
+    diff: Option<&str>,
 ) -> Vec<CheckStep> {
     let counts = ObjectCounts(facts);
     let mut steps = vec![encryption_keys_step(facts), restart_components_step(is_bumped)];
@@ -126,6 +127,15 @@ pub(crate) fn post_restore_checklist(
             ),
             &["kubectl get apiservices | grep -v True"],
         ),
+    ]);
+    if let Some(diff) = diff {
+        steps.push(checklist_step(
+            "List the nodes and volumes that were created or deleted after the recovery point",
+            "Kubernetes no longer knows the created ones, and expects the deleted ones to exist.",
+            &[diff],
+        ));
+    }
+    steps.extend([
         checklist_step(
             "Compare the node list with the hosts that exist",
             &format!(
@@ -403,20 +413,20 @@ mod tests {
             facts.encryption_keys.iter().map(|key| (key.key.as_str(), key.values)).collect();
         assert_eq!(keys, [("key1", 2), ("key2", 1)]);
 
-        let list = post_restore_checklist(Some(&facts), true, true);
+        let list = post_restore_checklist(Some(&facts), true, true, None);
         assert!(list[0].why.contains("cannot read") && list[0].why.contains("key1 (2 values)"));
         assert!(list.iter().any(|step| step.why.ends_with("2 nodes and 1 node lease.")));
         // A plan has the same steps in the same order.
         let titles =
             |list: &[CheckStep]| list.iter().map(|step| step.title.clone()).collect::<Vec<_>>();
-        assert_eq!(titles(&list), titles(&post_restore_checklist(None, false, true)));
-        assert!(post_restore_checklist(None, false, true)[1].why.contains("not bumped"));
+        assert_eq!(titles(&list), titles(&post_restore_checklist(None, false, true, None)));
+        assert!(post_restore_checklist(None, false, true, None)[1].why.contains("not bumped"));
     }
 
     #[test]
     fn steps_depend_on_the_restored_data() {
         let checklist_text = |facts: Option<&KubernetesFacts>, keeps_leases| {
-            let steps = post_restore_checklist(facts, true, keeps_leases);
+            let steps = post_restore_checklist(facts, true, keeps_leases, None);
             steps.iter().map(|step| format!("{} {}\n", step.title, step.why)).collect::<String>()
         };
         let empty_facts = KubernetesFacts::default();

@@ -14,8 +14,7 @@ use super::targets::{RECEIPT_IN_VOLUME, is_mount_point};
 use crate::disk::durable::{Disk, move_aside_path, sibling_path};
 use crate::error::Result;
 use crate::format::facts::no_keys_note;
-use crate::kubernetes::post_restore_checklist;
-use crate::plan::{Plan, commands};
+use crate::plan::{Plan, checklist_for, commands};
 
 /// The results of a completed restore, which the receipt combines with the plan.
 pub(super) struct RestoreOutcome {
@@ -96,10 +95,8 @@ fn build_receipt(plan: &Plan, outcome: RestoreOutcome) -> RestoreReceipt {
     let all_deleted = built.verification.live_keys == 0 && plan.source.facts.last_row.is_some();
     report.add_notices((all_deleted && report.rebuild.is_none()).then(no_keys_note));
 
-    if built.kubernetes_facts.is_some() {
-        let keeps_leases = report.rebuild.as_ref().is_none_or(|rebuild| !rebuild.drop_leases);
-        let facts = built.kubernetes_facts.as_ref();
-        report.checklist = post_restore_checklist(facts, report.bump.is_some(), keeps_leases);
+    if let Some(facts) = &built.kubernetes_facts {
+        report.checklist = checklist_for(&report, Some(facts), &plan.repository_flags);
     }
 
     let targets = plan.targets.iter();

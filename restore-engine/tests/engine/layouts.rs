@@ -55,6 +55,8 @@ fn plan_restore(data_dir: &Path, wal_dir: Option<&Path>, replace: bool) -> Plan 
         owner: None,
         has_receipt_in_volume: false,
         pinned_name: None,
+        discarded_period: None,
+        repository_flags: String::new(),
         now: now(),
     };
     plan(RestoreRequest { source, options, notices: Vec::new(), salvage: None }).unwrap()

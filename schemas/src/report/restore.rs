@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 use super::objects::Comparison;
 use super::{EncryptionKey, OfflineHash, Salvage};
-use crate::Notice;
 use crate::digest::Sha256Digest;
 use crate::ids::{ClusterId, MemberId};
 use crate::revision::Revision;
 use crate::version::TargetVersion;
+use crate::{Notice, Subcommand, SuggestedCommand};
 
 /// The plan of a restore, as printed by `etcdr restore --dry-run`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -65,6 +65,10 @@ pub struct RestorePlan {
     /// Kubernetes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub checklist: Vec<CheckStep>,
+    /// The names of the source and of the old cluster's last recovery point, for `etcdr diff`.
+    /// Absent unless the restore is for Kubernetes, and the backups have later data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub discarded_period: Option<[String; 2]>,
     /// The commands that restore the remaining members, each to be run on that member's host.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub member_commands: Vec<MemberCommand>,
@@ -75,6 +79,16 @@ pub struct RestorePlan {
     /// What replaying a WAL recovered; absent if the source has no WAL or it was not replayed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub salvage: Option<Salvage>,
+}
+
+impl RestorePlan {
+    /// Returns the command that names the nodes and volumes that the restore makes Kubernetes
+    /// forget, or remember although they are gone.
+    #[must_use]
+    pub fn infrastructure_diff(&self) -> Option<SuggestedCommand> {
+        let [from, to] = self.discarded_period.as_ref()?;
+        Some(Subcommand::Diff.command().value(from).value(to).args(["nodes,persistentvolumes"]))
+    }
 }
 
 /// A shell command for one member.

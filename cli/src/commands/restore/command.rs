@@ -23,8 +23,13 @@ pub(super) fn restore_command_for_other_host(
         return Ok(format!("etcdr restore --file {}", quote_absolute_path(file)?));
     }
 
+    Ok(format!("etcdr restore {}{}", quote(pinned_name), repository_flags(global)?))
+}
+
+/// Returns the flags that open the repository in any environment, each after a space.
+pub(super) fn repository_flags(global: &Global) -> Result<String> {
     let config = &global.settings.config;
-    let mut words = vec!["etcdr restore".to_owned(), quote(pinned_name)];
+    let mut words = Vec::new();
     if let Some(file) = global.config_path()? {
         words.push(format!("--config {}", quote_absolute_path(&file)?));
     }
@@ -50,7 +55,7 @@ pub(super) fn restore_command_for_other_host(
             words.push(format!("{flag} {}", quote_absolute_path(Path::new(file))?));
         }
     }
-    Ok(words.join(" "))
+    Ok(format!(" {}", words.join(" ")))
 }
 
 /// Quotes a repository location for the shell, and makes it absolute if it is a local directory.

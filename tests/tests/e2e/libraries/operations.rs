@@ -141,6 +141,8 @@ fn restore_options(root: &Path) -> RestoreOptions {
         owner: None,
         has_receipt_in_volume: false,
         pinned_name: None,
+        discarded_period: None,
+        repository_flags: String::new(),
         now: now(),
     }
 }

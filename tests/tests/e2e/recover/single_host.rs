@@ -66,10 +66,13 @@ fn rollback_and_undo_each_take_the_one_suggested_command() {
         assert_eq!(preview["comparison"]["kinds"].to_string().matches("shop").count(), 1);
 
         let before = host.revision();
-        host.run_suggested_command(&preview)
+        let output = host
+            .run_suggested_command(&preview)
             .assert_ok()
             .assert_stderr(&wording_with("recover.revisions-lost", &[&2]))
             .assert_stderr("HashKV");
+        let text = output.stdout_text();
+        assert!(text.contains(&format!("etcdr diff {id} now@")), "{text}");
         assert_eq!(host.value(), "one");
         let rolled_back = host.revision();
         assert!(rolled_back > before, "clients would wait forever");

@@ -13,7 +13,7 @@ use etcdr_tests::source::SourceSnapshot;
 use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::{test_each_version, versions, workload};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{
     assert_nothing_restored, boot_restored, one_member_layout, reported_hash_kv, restore,
@@ -331,6 +331,53 @@ fn kubernetes_restore_drops_api_server_leases_and_prints_a_checklist(version: &E
     );
 }
 test_each_version!(kubernetes_restore_drops_api_server_leases_and_prints_a_checklist);
+
+#[test]
+fn checklist_has_the_diff_that_names_later_nodes_and_volumes() {
+    let mut backup = BackupFixture::new();
+    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
+    backup.use_cluster(&cluster);
+    let put = |resource: &str, kind: &str, name: &str| {
+        let object = json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}});
+        cluster.put(&format!("/registry/{resource}/{name}"), object.to_string());
+    };
+    put("minions", "Node", "kept-node");
+    put("minions", "Node", "removed-node");
+    let first = backup.save();
+    cluster.ctl(&["del", "/registry/minions/removed-node"]);
+    put("persistentvolumes", "PersistentVolume", "added-volume");
+    put("namespaces", "Namespace", "added-namespace");
+    let last = backup.save();
+    drop(cluster);
+
+    let diff_of = |receipt: &Value| {
+        let steps = receipt["plan"]["checklist"].as_array().unwrap().iter();
+        let mut commands = steps.filter_map(|step| step["commands"][0].as_str());
+        commands.find_map(|line| line.strip_prefix("etcdr diff ")).map(str::to_owned)
+    };
+    let receipt = restore(&backup, &[&last], &single_member_in(&backup, "last"), &["--kubernetes"]);
+    assert_eq!(diff_of(&receipt), None);
+
+    // The command keeps its meaning after the restored cluster has been backed up.
+    let members = one_member_layout(&backup);
+    let arguments = diff_of(&restore(&backup, &[&first], &members, &["--kubernetes"])).unwrap();
+    let restored = boot_restored(versions::newest(), members);
+    backup.use_cluster(&restored);
+    backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
+
+    backup.unset_env("ETCDR_REPOSITORY");
+    backup.unset_env("ETCDR_IDENTITY");
+    let words: Vec<_> = ["diff"].into_iter().chain(arguments.split(' ')).collect();
+    let text = backup.run(&words).assert_ok().stdout_text();
+    for (name, is_listed) in [
+        ("removed-node", true),
+        ("added-volume", true),
+        ("kept-node", false),
+        ("added-namespace", false),
+    ] {
+        assert_eq!(text.contains(name), is_listed, "{name}: {text}");
+    }
+}
 
 #[test]
 fn alarms_are_cleared_unless_keep_alarms_is_set() {

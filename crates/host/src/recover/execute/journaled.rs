@@ -26,6 +26,7 @@ use crate::recover::outcomes::{Done, FollowUp};
 use crate::recover::plan::stages::{JournaledStage, Kind};
 use crate::recover::probe::replay;
 use crate::recover::request::Action;
+use crate::recover::step::Step;
 
 /// The maximum time to wait for the agent's pod to start after the API server is ready.
 const AGENT_START_TIMEOUT: Duration = Duration::from_secs(45);
@@ -66,7 +67,8 @@ impl RecoveryRun<'_> {
             }
             JournaledStage::ConfirmPlatform => {
                 let is_kubernetes = Kind::of(journal) == Kind::Restore && !journal.is_plain_etcd;
-                let confirmed = self.confirm_platform(host, is_kubernetes).await?;
+                let mut confirmed = self.confirm_platform(host, is_kubernetes).await?;
+                confirmed.left.extend(self.infrastructure_diff(host, journal));
                 if is_kubernetes && let Some(advice) = self.impact.api_server_advice() {
                     return Ok(confirmed.and_urgent_tasks([advice]));
                 }
@@ -236,6 +238,14 @@ impl RecoveryRun<'_> {
             done.left.push(FollowUp::Required(step));
         }
         done
+    }
+
+    /// Offers the command that names the nodes and volumes which the restore has taken back.
+    fn infrastructure_diff(&self, host: &LocalMember, journal: &Journal) -> Option<FollowUp> {
+        let command = receipt_in(&host.data_dir, journal)?.plan.infrastructure_diff()?;
+        let why =
+            "List the nodes and volumes that were created or deleted after the recovery point:";
+        Some(FollowUp::Offered(Step::here(why, self.request.render_command(command))))
     }
 
     /// Saves a snapshot of the recovered member, and marks the journal as finished.
