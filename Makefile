@@ -2,9 +2,11 @@
 export ETCD_BIN_DIR
 
 help:
-	@echo "make demo           back up, destroy, restore and verify a real etcd"
+	@echo "make demo           undo a deletion in a real etcd, then destroy and restore it"
 	@echo "make test           unit tests, and every command end to end on the newest etcd"
 	@echo "make check          lints and both test tiers; run it before you submit"
+	@echo
+	@echo "For maintainers (see tests/README.md):"
 	@echo "make check-stalled  the same, with the tests suspended for 3 s every 30 s"
 	@echo "make test-stale     the oldest rows of tests/last-passed.txt, for 30 minutes"
 	@echo "make test-all       both tiers, always with packaging and host scenarios"

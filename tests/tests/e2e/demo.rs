@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use etcdr_tests::backup::BackupFixture;
+use etcdr_tests::backup::{BackupFixture, assert_matches_schema};
 use etcdr_tests::fleet::wait_until;
 use etcdr_tests::test_each_version;
 use etcdr_tests::versions::{self, EtcdVersion};
@@ -27,7 +27,12 @@ fn demo_restores_identical_data(version: &EtcdVersion) {
     let mut backup = BackupFixture::without_repository();
     backup.set_env("ETCD_BIN_DIR", &version.dir.display().to_string());
 
-    let report = backup.run_json(&["demo", "--keys", "2000"]);
+    let output = backup.run(&["demo", "--keys", "2000", "--output", "json"]).assert_ok();
+    for shown in ["$ etcdr agent &", "spec.replicas: 3 -> 0", "$ etcdr undelete", "restore now"] {
+        assert!(output.stderr.contains(shown), "{shown}: {}", output.stderr);
+    }
+    let report = output.json();
+    assert_matches_schema(&report);
     assert_eq!(report["identical"], true, "{report}");
     assert_eq!(report["etcd_version"], version.text());
     assert!(report["stages"].as_array().unwrap().len() > 5, "{report}");

@@ -3,45 +3,47 @@
 //! An index always produces the same object, so the demo is repeatable.
 
 use bytes::Bytes;
+use serde_json::{Value, json};
 
-const NAMESPACES: [&str; 6] =
-    ["default", "kube-system", "payments", "checkout", "monitoring", "ingress"];
-/// The generated resources, as (key path, kind).
-const RESOURCE_KINDS: [(&str, &str); 5] = [
-    ("pods", "Pod"),
-    ("configmaps", "ConfigMap"),
-    ("secrets", "Secret"),
-    ("services/specs", "Service"),
-    ("deployments", "Deployment"),
-];
+const NAMESPACES: [&str; 5] = ["default", "payments", "checkout", "monitoring", "ingress"];
 
-/// Returns the key and value of the object with the given index.
-pub(super) fn generate_kubernetes_object(index: u32) -> (Bytes, Bytes) {
-    let hash = hash_u32(index);
-    let pick = |len: usize, shift: u32| (hash >> shift) as usize % len;
-    let (resource, kind) = RESOURCE_KINDS[pick(RESOURCE_KINDS.len(), 3)];
-    let namespace = NAMESPACES[pick(NAMESPACES.len(), 11)];
+/// An etcd key and its value.
+pub(super) type KeyValue = (Bytes, Bytes);
 
-    let name = format!("{}-{index:06}", kind.to_lowercase());
-    let key = format!("/registry/{resource}/{namespace}/{name}");
-    (key.into(), encode_kubernetes_object(kind, namespace, &name, hash).into())
+/// Returns the ConfigMap with the given index, which has up to two kilobytes.
+pub(super) fn generate_kubernetes_object(index: u32) -> KeyValue {
+    let hash = hash_u32(index) as usize;
+    let note = "env: production; tier: backend; managed-by: helm; ".repeat(1 + hash % 24);
+    let namespace = NAMESPACES[(hash >> 11) % NAMESPACES.len()];
+    config_map(namespace, &format!("settings-{index:06}"), &json!({ "note": note }))
 }
 
-/// Returns a JSON object in the API server's storage envelope, between a few hundred bytes and two
-/// kilobytes in size.
-fn encode_kubernetes_object(kind: &str, namespace: &str, name: &str, hash: u32) -> Vec<u8> {
-    let mut value = b"k8s\0\n\x0c\n\x02v1\x12".to_vec();
-    let note = "env: production; tier: backend; managed-by: helm; ".repeat(1 + hash as usize % 24);
-    value.extend_from_slice(
-        format!(
-            "{{\"kind\":\"{kind}\",\"metadata\":{{\"name\":\"{name}\",\
-             \"namespace\":\"{namespace}\",\
-             \"uid\":\"{hash:08x}-{:08x}\",\"annotations\":{{\"note\":\"{note}\"}}}}}}",
-            hash_u32(hash)
-        )
-        .as_bytes(),
-    );
-    value
+pub(super) fn config_map(namespace: &str, name: &str, data: &Value) -> KeyValue {
+    let metadata = json!({ "name": name, "namespace": namespace });
+    let object =
+        json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data });
+    (format!("/registry/configmaps/{namespace}/{name}").into(), object.to_string().into())
+}
+
+/// Returns the namespace `shop`, and those of the generated objects.
+pub(super) fn namespaces() -> Vec<KeyValue> {
+    let mut objects = Vec::new();
+    for name in NAMESPACES.into_iter().chain(["shop"]) {
+        let object =
+            json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } });
+        objects.push((format!("/registry/namespaces/{name}").into(), object.to_string().into()));
+    }
+    objects
+}
+
+pub(super) fn web_deployment(replicas: u32) -> KeyValue {
+    let object = json!({
+        "apiVersion": "apps/v1",
+        "kind": "Deployment",
+        "metadata": { "name": "web", "namespace": "shop" },
+        "spec": { "replicas": replicas },
+    });
+    ("/registry/deployments/shop/web".into(), object.to_string().into())
 }
 
 /// Hashes `input`, so that consecutive numbers differ in all bit positions.

@@ -1,4 +1,4 @@
-//! Times the stages of the demo, and prints each one to stderr when it finishes.
+//! Times the stages of the demo, and prints them to stderr.
 
 use std::time::Instant;
 
@@ -25,15 +25,15 @@ impl DemoStageLog {
         name: &str,
         work: impl Future<Output = Result<(T, String)>>,
     ) -> Result<T> {
+        if !self.quiet {
+            output::print_stderr_raw(&format!("\n{}. {name}", self.stages.len() + 1));
+        }
         let started_at = Instant::now();
         let (value, outcome) = work.await?;
         let seconds = started_at.elapsed().as_secs_f64();
 
         if !self.quiet {
-            output::print_stderr(format!(
-                "{:>2}. {name:<44} {seconds:>7.2} s   {outcome}",
-                self.stages.len() + 1
-            ));
+            output::print_stderr(format!("   {outcome} ({seconds:.1} s)"));
         }
         self.stages.push(DemoStage { name: name.to_owned(), seconds, outcome });
         Ok(value)
