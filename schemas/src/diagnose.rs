@@ -27,7 +27,8 @@ pub enum ExitCode {
     Key = 12,
     /// Stored data is corrupt.
     Damaged = 20,
-    /// The repository does not contain the requested snapshot or recovery point.
+    /// The repository does not contain what was requested, or etcdr refused an unsafe or ambiguous
+    /// request.
     NotCovered = 21,
     /// The configuration is invalid.
     Config = 64,

@@ -89,7 +89,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "N", value_parser = parse_member_count)]
     members: Option<u32>,
 
-    /// Check that Kubernetes objects can be decoded
+    /// Check that the cluster has as many undecodable Kubernetes values as the backup
     #[arg(long)]
     kubernetes: bool,
 

@@ -32,8 +32,8 @@ use crate::{context, name_cache, output};
 /// that you specify, the command prints the available cluster names and exits with code 21.
 ///
 /// If the host's clock was wrong when a snapshot was taken, the snapshot's real age is unknown.
-/// etcdr treats such a snapshot as older than all correctly dated snapshots. It assumes that the
-/// clock was wrong in either of these cases:
+/// Where dates decide the order, etcdr treats such a snapshot as older than all correctly dated
+/// snapshots. It assumes that the clock was wrong in either of these cases:
 ///
 /// - The snapshot's timestamp is more than 5 minutes ahead of the current time.
 ///

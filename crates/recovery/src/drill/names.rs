@@ -71,7 +71,7 @@ pub const FAILOVER: &str = "failover";
 pub const DEFRAGMENT: &str = "defragment";
 /// Checks that the restored cluster can be backed up.
 pub const SNAPSHOT: &str = "snapshot.again";
-/// With `--kubernetes`, checks that the cluster has as many decodable values as the backup.
+/// With `--kubernetes`, checks that the cluster has as many undecodable values as the backup.
 pub(crate) const KUBERNETES: &str = "kubernetes";
 
 /// Checks that a lost member can be replaced.
