@@ -140,18 +140,19 @@ pub(crate) fn assert_guide_shows(guide: &str, heading: &str, outputs: &[&Command
 }
 
 #[test]
-fn readme_commands_save_restore_and_verify() {
+fn readme_command_drills_a_file_of_etcdctl() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::new(versions::newest(), 1, dir.path());
     cluster.ctl(&["put", "/a", "1"]);
+    let files = tempfile::tempdir().unwrap();
+    let files = files.path().display();
+    cluster.ctl(&["snapshot", "save", &format!("{files}/etcd.db")]);
 
-    let script = shell_blocks("README.md", &["Back up and restore"]);
-    let script = script.replace("http://127.0.0.1:2379", cluster.endpoint());
+    let script = shell_blocks("README.md", &["Test the snapshots that you have"]);
+    let script = script.replace("/var/backups/etcd", &files.to_string());
     let work_dir = tempfile::tempdir().unwrap();
     let transcript = run_script(work_dir.path(), &script, cluster.endpoint());
-
-    assert_contains_all(&transcript, &["saved revision 2 of cluster default", "etcd-new/c"]);
-    assert!(!work_dir.path().join("etcd-new").exists(), "a dry run has written something");
+    assert_contains_all(&transcript, &["restore verified"]);
 }
 
 #[test]
