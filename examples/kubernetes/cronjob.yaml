@@ -80,7 +80,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: save
-              image: registry.example/etcdr:0.1.0
+              image: registry.example/etcdr:0.2.0
               args:
                 - snapshot
                 - save
@@ -153,7 +153,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: prune
-              image: registry.example/etcdr:0.1.0
+              image: registry.example/etcdr:0.2.0
               args:
                 - prune
                 - --config=/etc/etcdr/etcdr.yaml

@@ -49,7 +49,7 @@ spec:
               type: RuntimeDefault
           containers:
             - name: drill
-              image: registry.example/etcdr-drill:0.1.0
+              image: registry.example/etcdr-drill:0.2.0
               args:
                 - drill
                 - now

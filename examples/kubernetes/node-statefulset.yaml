@@ -78,7 +78,7 @@ spec:
               mountPath: /config
       containers:
         - name: node
-          image: registry.example/etcdr-with-etcd:0.1.0
+          image: registry.example/etcdr-with-etcd:0.2.0
           args: ["node", "--config", "/etc/etcdr/etcdr.yaml"]
           securityContext:
             allowPrivilegeEscalation: false

@@ -41,7 +41,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: restore
-          image: registry.example/etcdr:0.1.0
+          image: registry.example/etcdr:0.2.0
           # The members form one cluster only if all arguments except --name are identical.
           args:
             - restore

@@ -99,7 +99,7 @@ spec:
             - name: data
               mountPath: /data
         - name: etcdr
-          image: registry.example/etcdr:0.1.0
+          image: registry.example/etcdr:0.2.0
           args: ["agent", "--config", "/etc/etcdr/etcdr.yaml"]
           securityContext:
             allowPrivilegeEscalation: false

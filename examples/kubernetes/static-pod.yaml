@@ -16,7 +16,7 @@ spec:
   terminationGracePeriodSeconds: 40
   containers:
     - name: agent
-      image: ghcr.io/etcdr/etcdr:0.1.0
+      image: ghcr.io/etcdr/etcdr:0.2.0
       args: ["agent"]
       securityContext:
         # Only root can read kubeadm's keys. No capabilities are needed for that.

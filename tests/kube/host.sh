@@ -39,7 +39,7 @@ pack_etcdr() {
     mkdir -p "$state/bin"
     # Without symbols, a debug build is half as large.
     strip -o "$state/bin/etcdr" "${ETCDR:?is the binary of etcdr}"
-    "$here/pack-images" "$state/etcdr.tar" "registry.example/etcdr:0.1.0=$state/bin/etcdr"
+    "$here/pack-images" "$state/etcdr.tar" "registry.example/etcdr:0.2.0=$state/bin/etcdr"
 }
 
 # Writes all other images: pack_kubernetes ETCD_PROGRAM…
