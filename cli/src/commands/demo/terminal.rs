@@ -36,18 +36,18 @@ impl Terminal {
         Self { options, quiet }
     }
 
-    /// Runs `etcdr ARGUMENTS`, and shows the command and its output.
+    /// Runs etcdr, and shows the command and its output.
     pub(super) async fn run_and_show(&self, arguments: &str) -> Result<()> {
         self.show(&self.run(arguments).await?);
         Ok(())
     }
 
-    /// Runs `etcdr ARGUMENTS`, and shows only the command.
+    /// Runs etcdr, and shows only the command.
     pub(super) async fn run(&self, arguments: &str) -> Result<String> {
         self.show(&format!("$ etcdr {arguments}"));
         let (code, text) = self.execute(&format!("{arguments} --warnings-ok")).await?;
         if code != Some(0) {
-            return Err(Failure::from_message(format!("`etcdr {arguments}` failed:\n{text}")));
+            return Err(Failure::from_message(format!("etcdr {arguments} failed:\n{text}")));
         }
         Ok(text)
     }

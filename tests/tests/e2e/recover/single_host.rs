@@ -53,6 +53,7 @@ fn host_that_lost_its_data_recovers_after_the_command_is_killed_at_any_time() {
 fn rollback_and_undo_each_take_the_one_suggested_command() {
     run_isolated(|| {
         let host = Host::new();
+        host.ctl(&["put", "/registry/minions/cp0", "x"]).assert_ok();
         host.put("one");
         let id = host.save();
         host.put("two");

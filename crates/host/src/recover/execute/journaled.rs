@@ -242,10 +242,16 @@ impl RecoveryRun<'_> {
 
     /// Offers the command that names the nodes and volumes which the restore has taken back.
     fn infrastructure_diff(&self, host: &LocalMember, journal: &Journal) -> Option<FollowUp> {
-        let command = receipt_in(&host.data_dir, journal)?.plan.infrastructure_diff()?;
-        let why =
-            "List the nodes and volumes that were created or deleted after the recovery point:";
-        Some(FollowUp::Offered(Step::here(why, self.request.render_command(command))))
+        let receipt = receipt_in(&host.data_dir, journal)?;
+        if !receipt.kubernetes?.objects.contains_key("nodes") {
+            return None;
+        }
+
+        // Scripts run every command of a report's instructions, so this one stays in the text.
+        let command = self.request.render_command(receipt.plan.infrastructure_diff()?);
+        Some(FollowUp::Offered(Step::text(format!(
+            "To list the nodes and volumes that were created or deleted since, run `{command}`."
+        ))))
     }
 
     /// Saves a snapshot of the recovered member, and marks the journal as finished.
