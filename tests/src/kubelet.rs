@@ -84,7 +84,8 @@ impl Drop for Kubelet {
 
 /// Builds the etcd command from a static pod manifest. If the file `mounted` exists in `root`, it
 /// names a data directory that overrides the manifest's volume.
-fn etcd_command(root: &Path, pod: &str) -> Command {
+#[must_use]
+pub fn etcd_command(root: &Path, pod: &str) -> Command {
     let volume = pod.lines().find_map(|line| line.trim().strip_prefix("path: "));
     let mounted = fs::read_to_string(root.join("mounted")).ok();
     let data_dir = mounted.as_deref().or(volume).unwrap_or(CONTAINER_DATA_DIR);

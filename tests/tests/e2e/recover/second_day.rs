@@ -7,6 +7,7 @@ use etcdr_tests::clock::wait_for_next_second;
 use etcdr_tests::etcd::Cluster;
 use etcdr_tests::file_faults::{FileFault, FileFaults};
 use etcdr_tests::fleet::wait_until;
+use etcdr_tests::kubelet::etcd_command;
 use etcdr_tests::namespaces::run_isolated;
 use etcdr_tests::process::{BackgroundProcess, command, run_to_exit, wrap_command};
 use etcdr_tests::s3::S3Server;
@@ -219,6 +220,49 @@ fn snapshot_files_are_sources_as_they_are_for_restore() {
             let output = host.run(&[&source, "--restore", "--yes", "--warnings-ok"]);
             let output = output.assert_ok();
             assert_eq!(host.value(), "one", "{source}: {}{}", output.stdout_text(), output.stderr);
+        }
+    });
+}
+
+/// The container runtime completes a start after the recovery has seen that etcd is stopped.
+#[test]
+fn etcd_that_starts_late_is_stopped_again_and_keeps_its_writes() {
+    run_isolated(|| {
+        let host = Host::new();
+        host.put("one");
+        let id = host.save();
+        let faults = FileFaults::new(host.backup.dir(), "restore");
+        let [preload, control] = faults.env();
+
+        for (late_write, code) in [(None, 0), (Some("late"), 11)] {
+            host.put("two");
+            let pod = fs::read_to_string(host.manifest()).unwrap();
+            faults.start(FileFault::Hang, "kubernetes/manifests)");
+            let restore = host.recover(&["--to", &id, "--restore", "--yes", "--warnings-ok"]);
+            let mut command = wrap_command(&restore, &["env", &preload, &control]);
+            let log = host.backup.dir().join(format!("recover{code}.log"));
+            let mut restore = BackgroundProcess::start(&mut command, &log);
+            // The recovery hangs in the sync of the manifests, and next just before the restore.
+            wait_until("the manifest is parked", || !host.manifest().exists(), || restore.log());
+            faults.start(FileFault::Hang, ".etcdr-receipt.json");
+            let is_held = || restore.log().contains(" s  Stopped ");
+            wait_until("etcd is stopped", is_held, || restore.log());
+
+            let mut late = etcd_command(host.backup.dir(), &pod);
+            let mut late = BackgroundProcess::start(&mut late, &host.backup.dir().join("late.log"));
+            host.wait_for_etcd();
+            if let Some(value) = late_write {
+                host.put(value);
+            }
+            faults.end();
+
+            assert_eq!(restore.wait(), code, "{}", restore.log());
+            assert!(!late.is_running());
+            if late_write.is_some() {
+                host.run(&["--undo", "--yes", "--warnings-ok"]).assert_ok();
+                host.wait_for_etcd();
+            }
+            assert_eq!(host.value(), late_write.unwrap_or("one"));
         }
     });
 }

@@ -99,8 +99,29 @@ impl RecoveryRun<'_> {
         Ok(held)
     }
 
-    /// Restores the data directory, unless an interrupted run has left its receipt.
+    /// Restores the data directory, even if etcd starts once more after the hold. A container
+    /// runtime can complete a start that the kubelet requested before its own restart.
     async fn replace_data(
+        &mut self,
+        host: &LocalMember,
+        journal: &mut Journal,
+    ) -> Result<Done, Error> {
+        let error = match Box::pin(self.try_replace_data(host, journal)).await {
+            Err(error) if replay::is_file_lock_error(&error) => error,
+            result => return result,
+        };
+
+        let held = host.platform.hold(self.context.on_event).await?;
+        self.record(Done::with(held));
+        // Nobody has agreed to discard later writes. The next run diagnoses them.
+        if has_written_since(host, journal) {
+            return Err(error);
+        }
+        Box::pin(self.try_replace_data(host, journal)).await
+    }
+
+    /// Restores the data directory, unless an interrupted run has left its receipt.
+    async fn try_replace_data(
         &mut self,
         host: &LocalMember,
         journal: &mut Journal,
@@ -109,7 +130,8 @@ impl RecoveryRun<'_> {
         let warnings = Box::pin(self.stage_source_database(host, journal)).await?;
         if receipt_in(&host.data_dir, journal).is_none() {
             host.platform.prepare_directories().await?;
-            let work = Box::pin(restore_in_place(context, host, journal, self.built_source.take()));
+            let built = self.built_source.take();
+            let work = Box::pin(restore_in_place(self.request, context, host, journal, built));
             let mut wait = PollTimer::start(context.on_event);
             self.receipt = Some(wait.run_attempt("the restore", work).await?);
         }
@@ -276,6 +298,11 @@ impl RecoveryRun<'_> {
         }
         Ok(saved.running())
     }
+}
+
+/// Returns `true` if the stopped member's database is ahead of the one that the journal records.
+fn has_written_since(host: &LocalMember, journal: &Journal) -> bool {
+    revision_of(&host.data_dir.join(DATABASE)) > journal.own_revision
 }
 
 /// Returns the member list of this host's etcd, or an empty list if the request fails.

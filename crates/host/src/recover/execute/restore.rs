@@ -10,6 +10,7 @@ use etcdr_restore_engine::membership::InitialCluster;
 use etcdr_restore_engine::outfile;
 use etcdr_restore_engine::plan::{Bump, DEFAULT_BUMP_MARGIN, RestoreOptions, Selection};
 use etcdr_restore_engine::restore::{receipt_paths, receipt_text};
+use etcdr_schemas::message::quote;
 use etcdr_schemas::report::{History, RestoreReceipt};
 use etcdr_schemas::{HasNotices as _, NoticeKind};
 
@@ -18,6 +19,7 @@ use crate::error::recover::RecoverError;
 use crate::recover::context::Context;
 use crate::recover::host::journal::{Journal, Origin};
 use crate::recover::preflight::source::RESTORED_HISTORY;
+use crate::recover::request::Request;
 
 /// The longest TTL that etcd grants. Every lease has expired after this time.
 const MAX_LEASE_TTL: chrono::TimeDelta = chrono::TimeDelta::seconds(9_000_000_000);
@@ -25,6 +27,7 @@ const MAX_LEASE_TTL: chrono::TimeDelta = chrono::TimeDelta::seconds(9_000_000_00
 /// Restores the source recorded in `journal` into the data directory, and moves the old data aside.
 /// `built` is that source, if its database has already been built.
 pub(crate) async fn restore_in_place(
+    request: &Request,
     context: &Context<'_>,
     host: &LocalMember,
     journal: &Journal,
@@ -73,11 +76,17 @@ pub(crate) async fn restore_in_place(
     let cluster = InitialCluster::parse(&host.single_member_initial_cluster())?;
     let command = "etcdr restore".to_owned();
     let token = journal.token.clone();
+    let mut repository_flags = String::new();
+    for argument in &request.global_arguments {
+        repository_flags.push(' ');
+        repository_flags.push_str(&quote(argument));
+    }
     let options = RestoreOptions {
         bump,
         mark_compacted: matches!(bump, Bump::By(_)),
         replace: true,
         selection,
+        repository_flags,
         ..RestoreOptions::new(command, cluster, token, targets, (context.clock)())
     };
 

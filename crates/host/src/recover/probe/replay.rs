@@ -71,7 +71,8 @@ pub(crate) async fn build_database_from_wal(
     }
 }
 
-fn is_file_lock_error(error: &impl OperationError) -> bool {
+/// Returns `true` if another process uses the files.
+pub(crate) fn is_file_lock_error(error: &impl OperationError) -> bool {
     matches!(error.setup_error(), Some(SetupError::Engine(EngineError::Busy { .. })))
 }
 
