@@ -116,7 +116,8 @@ async fn check_config(global: &Global, offline: bool) -> Result<ExitCode> {
             }
 
             let instance = context::random_hex::<8>()?;
-            report.checks = doctor::examine(&settings, &instance, &context::now).await;
+            let manifests = Path::new(etcdr_platform::MANIFESTS);
+            report.checks = doctor::examine(&settings, manifests, &instance, &context::now).await;
             let mut of_user = settings.clone();
             of_user.user_state = context::user_state_dir();
             doctor::record_write_condition(&of_user, &report.checks);

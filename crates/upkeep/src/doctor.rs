@@ -9,10 +9,10 @@ use std::path::Path;
 
 use chrono::{DateTime, Utc};
 use etcdr_backup::save::host_files;
+use etcdr_platform::collection;
 use etcdr_platform::detect::server_token_file;
 use etcdr_platform::etcd_overrides::durable_resources_elsewhere;
 use etcdr_platform::systemd::units::unit_using_port;
-use etcdr_platform::{MANIFESTS, collection};
 use etcdr_repository::{Error as RepositoryError, Repository, SnapshotName};
 use etcdr_schemas::config::Config;
 use etcdr_schemas::plural::counted;
@@ -27,13 +27,23 @@ use etcdr_setup::{Clock, key_pairs, write_condition};
 /// Runs all configuration checks and returns their results.
 ///
 /// `instance` is a random string that identifies this run in the test objects that it writes to the
-/// storage backend.
-pub async fn examine(settings: &Settings, instance: &str, clock: &Clock) -> Vec<ConfigCheck> {
+/// storage backend. `manifests` is the directory of this host's static pods.
+pub async fn examine(
+    settings: &Settings,
+    manifests: &Path,
+    instance: &str,
+    clock: &Clock,
+) -> Vec<ConfigCheck> {
     let task = upkeep::detect_task(settings).await;
-    examine_for(task, settings, instance, clock).await
+    let checks = examine_for(task, settings, instance, clock).await;
+    let mut checker = ConfigChecker { settings, task, checks };
+    if task.is_none() && settings.config.has_etcd() {
+        checker.check_etcd_overrides(manifests);
+    }
+    checker.checks
 }
 
-/// Like [`examine`], for a host that runs only `task`, or that takes backups if `task` is `None`.
+/// Runs the checks for a host that runs only `task`, or that takes backups if `task` is `None`.
 pub async fn examine_for(
     task: Option<UpkeepTask>,
     settings: &Settings,
@@ -59,7 +69,6 @@ pub async fn examine_for(
     checker.check_heartbeat_url();
     if task.is_none() {
         checker.check_http_port();
-        checker.check_etcd_overrides();
     }
 
     checker.checks
@@ -334,10 +343,10 @@ impl ConfigChecker<'_> {
     }
 
     /// Checks that this host's API server keeps nothing of lasting value in another etcd.
-    fn check_etcd_overrides(&mut self) {
+    fn check_etcd_overrides(&mut self, manifests: &Path) {
         const NAME: &str = "etcd.overrides";
         let endpoint = &self.settings.config.etcd.endpoint;
-        match durable_resources_elsewhere(Path::new(MANIFESTS), endpoint) {
+        match durable_resources_elsewhere(manifests, endpoint) {
             Ok(resources) if resources.is_empty() => {}
             Ok(resources) => {
                 let detail = format!(

@@ -34,6 +34,8 @@ pub(super) struct HostFacts {
     pub(super) runner: Option<LocalMember>,
     pub(super) member: ProvedMember,
     pub(super) record: RecordPlan,
+    /// The directory of the static pod manifests.
+    pub(super) manifests: PathBuf,
     /// The value of `files`.
     pub(super) host_files: Vec<PathBuf>,
     pub(super) location: Location,
@@ -133,6 +135,7 @@ pub(super) async fn read_host(
     let is_weak = drop_in.is_some_and(|text| !text.contains("TemporaryFileSystem="));
     let is_managed = |text: &String| request.prunes || request.is_update && text.contains(HEADER);
     Ok(HostFacts {
+        manifests: request.manifests.clone(),
         other_http_address: installed.is_none().then(find_other_http_address).flatten(),
         program: Program::read()?,
         sandbox: request.sandbox.unwrap_or(if is_weak { Sandbox::Weak } else { Sandbox::Strict }),

@@ -74,7 +74,8 @@ pub(super) async fn check(
     if let Some(repository) = repository {
         check_contents(repository, settings, host, (context.clock)()).await?;
     }
-    run_config_checks(settings, context, |check| exists || check.name != "store.open").await?;
+    run_config_checks(settings, context, host, |check| exists || check.name != "store.open")
+        .await?;
     Ok(exists)
 }
 
@@ -197,17 +198,19 @@ pub(super) async fn create(
     let needs_repository = |check: &ConfigCheck| {
         ["store.", "clock.", "files"].iter().any(|prefix| check.name.starts_with(prefix))
     };
-    run_config_checks(settings, context, needs_repository).await
+    run_config_checks(settings, context, host, needs_repository).await
 }
 
 /// Runs the checks of `config check`. Of those that `applies` to, a failure is an error.
 async fn run_config_checks(
     settings: &Settings,
     context: &Context<'_>,
+    host: &HostFacts,
     applies: impl Fn(&ConfigCheck) -> bool,
 ) -> Result<(), Error> {
     let instance = format!("{:016x}", context.random >> 64);
-    let checks = Box::pin(doctor::examine(settings, &instance, &*context.clock)).await;
+    let checks = doctor::examine(settings, &host.manifests, &instance, &*context.clock);
+    let checks = Box::pin(checks).await;
     report_checks(checks.iter().filter(|check| applies(check)), context)
 }
 

@@ -24,6 +24,7 @@ fn host() -> HostFacts {
     let access = EtcdAccess { endpoint: Some("https://a:2379".into()), ..EtcdAccess::default() };
     HostFacts {
         runner: None,
+        manifests: "/manifests".into(),
         record: Default::default(),
         member: ProvedMember {
             access,

@@ -141,7 +141,6 @@ fn restore_options(root: &Path) -> RestoreOptions {
         owner: None,
         has_receipt_in_volume: false,
         pinned_name: None,
-        discarded_period: None,
         repository_flags: String::new(),
         now: now(),
     }
@@ -362,7 +361,7 @@ async fn doctor_reports_passed_failed_and_skipped_checks() {
 
     let examine = async |config: &Config| {
         let settings = Settings::new(config.clone(), BTreeMap::new()).unwrap();
-        doctor::examine(&settings, "0123456789abcdef", &now).await
+        doctor::examine(&settings, Path::new("/no/manifests"), "0123456789abcdef", &now).await
     };
     let result_of = |checks: &[etcdr_schemas::report::ConfigCheck], name: &str| {
         checks.iter().find(|check| check.name == name).map(|check| check.result)
