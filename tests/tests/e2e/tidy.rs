@@ -329,12 +329,11 @@ fn object_key_findings(path: &str, text: &str) -> Vec<String> {
 
 /// Reports requests that can overload a live etcd, outside the modules that check their cost first.
 fn costly_request_findings(path: &str, text: &str) -> Vec<String> {
-    // The last four compute no hash, or only on a cluster that etcdr has just started.
-    const HASH_CALLERS: [&str; 7] = [
+    // The last three compute no hash, or only on a cluster that etcdr has just started.
+    const HASH_CALLERS: [&str; 6] = [
         "src/save/hash_requests.rs",
         "writing/member_hashes.rs",
         "writing/timeline_join.rs",
-        "commands/demo/",
         "crates/upkeep/src/doctor/",
         "crates/recovery/src/drill/",
         "crates/host/src/recover/",

@@ -318,7 +318,8 @@ impl<R: ReadAt> Db<R> {
                 continue;
             };
 
-            let read_ahead = level.read_ahead_page_count(id) * u64::from(self.page_size());
+            let read_ahead = level.read_ahead_page_count(id, self.source().has_cheap_seeks());
+            let read_ahead = read_ahead * u64::from(self.page_size());
             let node = self.load_node(&mut window, id, read_ahead)?;
             let pages = node.size() / u64::from(self.page_size());
             pages_left = pages_left
@@ -399,9 +400,9 @@ impl ChildPageCursor {
     }
 
     /// Returns the number of pages from `id` onward that are worth reading together.
-    fn read_ahead_page_count(&self, id: u64) -> u64 {
+    fn read_ahead_page_count(&self, id: u64, has_cheap_seeks: bool) -> u64 {
         let following = self.ids.get(self.next..).unwrap_or_default().iter().copied();
-        read_ahead_pages(id, following, false)
+        read_ahead_pages(id, following, has_cheap_seeks)
     }
 }
 

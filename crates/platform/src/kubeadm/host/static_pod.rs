@@ -126,11 +126,11 @@ impl StaticPod {
     /// precedence.
     #[must_use]
     pub fn flag(&self, name: &str) -> Option<&str> {
-        self.flags.iter().rfind(|(flag, _)| flag == name).map(|(_, value)| value.as_str())
+        self.flag_values(name).last()
     }
 
     /// Returns the value of each occurrence of a flag.
-    pub(crate) fn flag_values(&self, name: &str) -> impl Iterator<Item = &str> {
+    pub(crate) fn flag_values<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a str> {
         self.flags.iter().filter(move |(flag, _)| flag == name).map(|(_, value)| value.as_str())
     }
 
