@@ -69,6 +69,8 @@ pub struct RestoreRequest {
     pub notices: Vec<Notice>,
     /// The result of the WAL replay that produced the source, if there was one.
     pub salvage: Option<Salvage>,
+    /// The names of the source and of its cluster's last recovery point, if that one is later.
+    pub discarded_period: Option<[String; 2]>,
 }
 
 /// The options of a restore, which are independent of its source.
@@ -106,8 +108,6 @@ pub struct RestoreOptions {
     pub has_receipt_in_volume: bool,
     /// The name that always refers to the source, if it is in a repository.
     pub pinned_name: Option<String>,
-    /// The names of the source and of its cluster's last recovery point, if that one is later.
-    pub discarded_period: Option<[String; 2]>,
     /// The flags with which a printed command reads the repository, each after a space.
     pub repository_flags: String,
     /// The current time, used to name staging directories and directories that are moved aside.
@@ -140,7 +140,6 @@ impl RestoreOptions {
             owner: None,
             has_receipt_in_volume: false,
             pinned_name: None,
-            discarded_period: None,
             repository_flags: String::new(),
             now,
         }
@@ -242,7 +241,7 @@ impl Plan {
 ///
 /// Returns [`Error::Newer`] if the source cannot be converted for the target version.
 pub fn plan(request: RestoreRequest) -> Result<Plan> {
-    let RestoreRequest { source, options, notices, salvage } = request;
+    let RestoreRequest { source, options, notices, salvage, discarded_period } = request;
     let facts = &source.facts;
     let bump = options.bump.resolve(facts.revision, options.mark_compacted)?;
     let target_version = options.target_version.unwrap_or(DEFAULT_TARGET);
@@ -293,7 +292,7 @@ pub fn plan(request: RestoreRequest) -> Result<Plan> {
     };
 
     if is_kubernetes {
-        report.discarded_period.clone_from(&options.discarded_period);
+        report.discarded_period = discarded_period;
         report.checklist = checklist_for(&report, None, &options.repository_flags);
     }
     report.steps = describe_restore_steps(&report, &source, &options);
@@ -859,11 +858,16 @@ mod tests {
             owner: None,
             has_receipt_in_volume: false,
             pinned_name: None,
-            discarded_period: None,
             repository_flags: String::new(),
             now: Utc.with_ymd_and_hms(2026, 11, 22, 7, 0, 0).unwrap(),
         };
-        RestoreRequest { source: test_source(), options, notices: Vec::new(), salvage: None }
+        RestoreRequest {
+            source: test_source(),
+            options,
+            notices: Vec::new(),
+            salvage: None,
+            discarded_period: None,
+        }
     }
 
     fn plan_error(request: RestoreRequest) -> String {

@@ -386,7 +386,12 @@ impl Args {
         opened.add_notices(earlier_notices);
 
         let name = pinned_source_name(&opened.source().label, built.as_ref());
-        let command = command::restore_command_for_other_host(self.file.as_deref(), &name, global)?
+        let (mut command, repository_flags) = match &self.file {
+            Some(file) => (command::restore_of_file(file)?, String::new()),
+            None => (command::restore_of_name(&name), command::repository_flags(global)?),
+        };
+        command = command
+            + &repository_flags
             + &self.replay.flags_for_other_host(self.file.as_deref(), self.source_wal_dir())?
             + &self.owner.map(|(uid, gid)| format!(" --owner {uid}:{gid}")).unwrap_or_default()
             + if self.force { " --force" } else { "" };
@@ -412,11 +417,8 @@ impl Args {
         }
 
         let history = self.revision_history_to_keep(built.is_some());
-        let mut options = self.build_restore_options(command, name, history, members, bump)?;
-        if self.file.is_none() {
-            options.repository_flags = command::repository_flags(global)?;
-        }
-        Ok((opened.plan(options)?, built))
+        let options = self.build_restore_options(command, name, history, members, bump)?;
+        Ok((opened.plan(RestoreOptions { repository_flags, ..options })?, built))
     }
 
     /// Restores one source, or prints the plan for a dry run.

@@ -45,7 +45,6 @@
 //!     owner: None,
 //!     has_receipt_in_volume: false,
 //!     pinned_name: None,
-//!     discarded_period: None,
 //!     repository_flags: String::new(),
 //!     now: chrono::DateTime::UNIX_EPOCH,
 //! })?;

@@ -36,7 +36,7 @@ use etcdr_schemas::plural::counted;
 use etcdr_schemas::report::{RestorePlan, RestoreReceipt, Salvage};
 use etcdr_schemas::stream::TimelineId;
 use etcdr_schemas::units::format_point_time;
-use etcdr_schemas::{ClusterId, ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId};
+use etcdr_schemas::{ClusterName, Notice, NoticeKind, Progress, Revision, SnapshotId};
 use etcdr_setup::Clock;
 use etcdr_setup::support::download_cache::with_private_cache;
 use etcdr_setup::support::file_stamp::FileStamp;
@@ -52,9 +52,11 @@ pub use source::{Fallback, open_source};
 pub(crate) use source::{Restorable, open, open_unconfirmed};
 use tokio::task::spawn_blocking;
 
+use self::discarded::Origin;
 use crate::Error;
 pub use crate::error::restore::{RestoreRefusal, ServingCluster, ServingState};
 
+mod discarded;
 mod export;
 mod file;
 pub mod members;
@@ -74,8 +76,9 @@ pub struct OpenedSource {
     /// The highest revision that clients of the old cluster may have seen. The new cluster must
     /// start above it.
     highest_seen_revision: Option<Revision>,
-    /// The pinned name of the source, and the etcd cluster that it is a backup of.
-    origin: Option<(String, ClusterId)>,
+    /// The place of the source in its repository, until `discarded_period` has been searched.
+    origin: Option<Origin>,
+    discarded_period: Option<[String; 2]>,
     /// The time at which the snapshot was taken, if known.
     taken_at: Option<DateTime<Utc>>,
     notices: Vec<Notice>,
@@ -165,7 +168,12 @@ pub(crate) async fn open_stored_snapshot(
     let notices = [v2_keys_warning(&manifest), untrusted_revisions_notice(&highest), later_changes];
     let notices = notices.into_iter().flatten().collect();
     let is_last_snapshot = listing.ids.first() == Some(id);
-    let origin = manifest.cluster_id.map(|cluster_id| (id.to_string(), cluster_id));
+    let origin = manifest.cluster_id.map(|cluster_id| Origin {
+        pinned_name: id.to_string(),
+        cluster_id,
+        base: *id,
+        revision: manifest.revision,
+    });
     Ok(OpenedSource { highest_seen_revision, origin, notices, is_last_snapshot, ..opened })
 }
 
@@ -312,7 +320,12 @@ async fn open_written_point_in_time(
             .into_iter()
             .flatten()
             .collect(),
-        origin: Some((point.pinned_name(), point.timeline.cluster_id)),
+        origin: Some(Origin {
+            pinned_name: point.pinned_name(),
+            cluster_id: point.timeline.cluster_id,
+            base: point.base,
+            revision: point.revision,
+        }),
         taken_at: point.at,
         written_records: written.records.clone(),
         is_last_snapshot: listing.ids.first() == Some(&point.base),
@@ -336,6 +349,7 @@ impl OpenedSource {
             bytes,
             highest_seen_revision: None,
             origin: None,
+            discarded_period: None,
             taken_at: None,
             notices: Vec::new(),
             salvage: None,
@@ -407,7 +421,8 @@ impl OpenedSource {
             source,
             bytes,
             highest_seen_revision: highest_seen,
-            origin,
+            origin: _,
+            discarded_period,
             taken_at,
             mut notices,
             salvage,
@@ -436,14 +451,9 @@ impl OpenedSource {
                 .max(from_backups);
         }
         options.selection.taken_at = options.selection.taken_at.or(taken_at);
-        // The restored cluster has another ID, so its backups do not change what the names mean.
-        if let Some((name, cluster_id)) = origin
-            && highest_seen > Some(source.facts.revision)
-        {
-            options.discarded_period = Some([name, SnapshotName::now_of(cluster_id).to_string()]);
-        }
 
-        let plan = plan::plan(RestoreRequest { source, options, notices, salvage })?;
+        let request = RestoreRequest { source, options, notices, salvage, discarded_period };
+        let plan = plan::plan(request)?;
         Ok(PlannedRestore { plan, written_records, bytes, temporary_file, stamp, is_last_snapshot })
     }
 }

@@ -55,11 +55,17 @@ fn plan_restore(data_dir: &Path, wal_dir: Option<&Path>, replace: bool) -> Plan 
         owner: None,
         has_receipt_in_volume: false,
         pinned_name: None,
-        discarded_period: None,
         repository_flags: String::new(),
         now: now(),
     };
-    plan(RestoreRequest { source, options, notices: Vec::new(), salvage: None }).unwrap()
+    plan(RestoreRequest {
+        source,
+        options,
+        notices: Vec::new(),
+        salvage: None,
+        discarded_period: None,
+    })
+    .unwrap()
 }
 
 fn run_restore_on(disk: &Disk, plan: &Plan) -> Result<RestoreReceipt, Error> {

@@ -66,11 +66,10 @@ fn restore_request(file: &[u8], dir: &Path, selection: Selection) -> RestoreRequ
         owner: None,
         has_receipt_in_volume: false,
         pinned_name: None,
-        discarded_period: None,
         repository_flags: String::new(),
         now: unix_time(NOW),
     };
-    RestoreRequest { source, options, notices: Vec::new(), salvage: None }
+    RestoreRequest { source, options, notices: Vec::new(), salvage: None, discarded_period: None }
 }
 
 /// The receipt of a restore and the bytes of the restored database.

@@ -67,11 +67,10 @@ fn request(file: &[u8], initial_cluster: &str, targets: Vec<Target>) -> RestoreR
         owner: None,
         has_receipt_in_volume: false,
         pinned_name: None,
-        discarded_period: None,
         repository_flags: String::new(),
         now: now(),
     };
-    RestoreRequest { source, options, notices: Vec::new(), salvage: None }
+    RestoreRequest { source, options, notices: Vec::new(), salvage: None, discarded_period: None }
 }
 
 fn target(name: &str, data_dir: PathBuf) -> Target {

@@ -9,21 +9,15 @@ use crate::context::absolute_path;
 use crate::failure::Result;
 use crate::options::{Global, is_reusable_key_file};
 
-/// Returns an `etcdr restore` command that restores the same source on another host.
-///
-/// `pinned_name` must be a snapshot ID or a revision with its timeline, because the meaning of any
-/// other name can change. The command passes all settings as flags, because the other host may have
-/// a different environment.
-pub(super) fn restore_command_for_other_host(
-    file: Option<&Path>,
-    pinned_name: &str,
-    global: &Global,
-) -> Result<String> {
-    if let Some(file) = file {
-        return Ok(format!("etcdr restore --file {}", quote_absolute_path(file)?));
-    }
+/// Returns an `etcdr restore` command that restores the same file on another host.
+pub(super) fn restore_of_file(file: &Path) -> Result<String> {
+    Ok(format!("etcdr restore --file {}", quote_absolute_path(file)?))
+}
 
-    Ok(format!("etcdr restore {}{}", quote(pinned_name), repository_flags(global)?))
+/// Returns the same for a recovery point. `pinned_name` must be a snapshot ID or a revision with
+/// its timeline, because the meaning of any other name can change.
+pub(super) fn restore_of_name(pinned_name: &str) -> String {
+    format!("etcdr restore {}", quote(pinned_name))
 }
 
 /// Returns the flags that open the repository in any environment, each after a space.

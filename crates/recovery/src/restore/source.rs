@@ -18,6 +18,7 @@ use etcdr_schemas::diagnose::find_error;
 use etcdr_schemas::{Diagnose, ExitCode, NoProgress, Notice, NoticeKind, Progress, SnapshotId};
 use etcdr_setup::settings::Settings;
 
+use super::discarded::find_period;
 use super::{
     OpenedSource, open_fetched, open_file, open_stored_snapshot, open_written_point_in_time,
     previous_snapshot,
@@ -67,7 +68,14 @@ pub(crate) async fn open_unconfirmed(
     };
 
     let identities = repository.settings.identities()?;
-    open_in_repository(&repository.finder(&identities), stored).await
+    let finder = repository.finder(&identities);
+    let (mut opened, built) = open_in_repository(&finder, stored).await?;
+    if let Some(origin) = opened.origin.take()
+        && opened.highest_seen_revision > Some(origin.revision)
+    {
+        opened.discarded_period = find_period(&finder, origin).await;
+    }
+    Ok((opened, built))
 }
 
 /// Opens a snapshot or a point in time in a repository. For a point in time, also returns the

@@ -60,11 +60,10 @@ fn restore_request(file: &Path, members: &[TestMember], targets: &[TestMember]) 
         owner: None,
         has_receipt_in_volume: false,
         pinned_name: None,
-        discarded_period: None,
         repository_flags: String::new(),
         now: now(),
     };
-    RestoreRequest { source, options, notices: Vec::new(), salvage: None }
+    RestoreRequest { source, options, notices: Vec::new(), salvage: None, discarded_period: None }
 }
 
 fn run_restore(disk: &Disk, file: &Path, request: RestoreRequest) -> Result<RestoreReceipt, Error> {

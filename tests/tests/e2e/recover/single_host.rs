@@ -73,7 +73,8 @@ fn rollback_and_undo_each_take_the_one_suggested_command() {
             .assert_stderr(&wording_with("recover.revisions-lost", &[&2]))
             .assert_stderr("HashKV");
         let text = output.stdout_text();
-        assert!(text.contains(&format!("etcdr diff {id} now@")), "{text}");
+        let (_, end) = text.split_once(&format!("etcdr diff {id} ")).expect(&text);
+        assert!(end.contains(&format!("-r{before:020}-")), "{text}");
         assert_eq!(host.value(), "one");
         let rolled_back = host.revision();
         assert!(rolled_back > before, "clients would wait forever");

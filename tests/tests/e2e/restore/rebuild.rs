@@ -10,6 +10,7 @@ use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember};
 use etcdr_tests::oracle::{ClusterContents, keys_at};
 use etcdr_tests::source::SourceSnapshot;
+use etcdr_tests::trees::remove_tree;
 use etcdr_tests::versions::EtcdVersion;
 use etcdr_tests::wording::{wording, wording_with};
 use etcdr_tests::{test_each_version, versions, workload};
@@ -335,7 +336,7 @@ test_each_version!(kubernetes_restore_drops_api_server_leases_and_prints_a_check
 #[test]
 fn checklist_has_the_diff_that_names_later_nodes_and_volumes() {
     let mut backup = BackupFixture::new();
-    let cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
+    let mut cluster = Cluster::new(versions::newest(), 1, &PathBuf::from(backup.path("live")));
     backup.use_cluster(&cluster);
     let put = |resource: &str, kind: &str, name: &str| {
         let object = json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}});
@@ -348,7 +349,7 @@ fn checklist_has_the_diff_that_names_later_nodes_and_volumes() {
     put("persistentvolumes", "PersistentVolume", "added-volume");
     put("namespaces", "Namespace", "added-namespace");
     let last = backup.save();
-    drop(cluster);
+    cluster.kill();
 
     let diff_of = |receipt: &Value| {
         let steps = receipt["plan"]["checklist"].as_array().unwrap().iter();
@@ -358,16 +359,27 @@ fn checklist_has_the_diff_that_names_later_nodes_and_volumes() {
     let receipt = restore(&backup, &[&last], &single_member_in(&backup, "last"), &["--kubernetes"]);
     assert_eq!(diff_of(&receipt), None);
 
-    // The command keeps its meaning after the restored cluster has been backed up.
     let members = one_member_layout(&backup);
     let arguments = diff_of(&restore(&backup, &[&first], &members, &["--kubernetes"])).unwrap();
+
+    // The period still ends before the loss once the old member has restarted without its data.
+    remove_tree(&cluster.members[0].data_dir).unwrap();
+    cluster.start_member(0);
+    cluster.put("/registry/namespaces/default", "{}");
+    backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
+    drop(cluster);
+    let flags = ["--kubernetes", "--warnings-ok"];
+    let receipt = restore(&backup, &[&first], &single_member_in(&backup, "again"), &flags);
+    assert_eq!(diff_of(&receipt).as_ref(), Some(&arguments));
+
+    // The command also keeps its meaning after the restored cluster has been backed up.
     let restored = boot_restored(versions::newest(), members);
     backup.use_cluster(&restored);
     backup.run(&["snapshot", "save", "--warnings-ok"]).assert_ok();
 
     backup.unset_env("ETCDR_REPOSITORY");
     backup.unset_env("ETCDR_IDENTITY");
-    let words: Vec<_> = ["diff"].into_iter().chain(arguments.split(' ')).collect();
+    let words: Vec<_> = ["diff", "--warnings-ok"].into_iter().chain(arguments.split(' ')).collect();
     let text = backup.run(&words).assert_ok().stdout_text();
     for (name, is_listed) in [
         ("removed-node", true),
