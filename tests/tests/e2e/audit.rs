@@ -365,7 +365,16 @@ fn object_cases() -> Vec<DefectCase> {
             flip_middle_bit(&repo.image(1));
         }),
         DefectCase("content.damaged", CONTENT_AND_DEEPER, 20, &[], |repo| {
-            repo.edit_manifest(1, |value| value["image"]["plain_sha256"] = json!("00".repeat(32)));
+            repo.edit_manifest(1, |value| {
+                value.as_object_mut().unwrap().remove("checksums").unwrap();
+                value["image"]["plain_sha256"] = json!("00".repeat(32));
+            });
+        }),
+        // A signed manifest has that hash in encrypted form.
+        DefectCase("content.damaged", CONTENT_AND_DEEPER, 20, &[], |repo| {
+            let other: Value =
+                serde_json::from_slice(&std::fs::read(repo.manifest(0)).unwrap()).unwrap();
+            repo.edit_manifest(1, |value| value["checksums"] = other["checksums"].clone());
         }),
         DefectCase("snapshot.key", CONTENT_AND_DEEPER, 12, &[], |repo| {
             repo.env.push(("ETCDR_IDENTITY", String::new()));

@@ -46,8 +46,10 @@ fn large_backlog_gets_a_snapshot_and_a_small_one_is_caught_up() {
 
     // The numbers of large and then small values that the agent misses, the number of snapshots
     // afterward, and the maximum number of events that etcd may send, including those for probes.
+    // The join, the save and the checkpoint each read up to the gate's limit, which makes 460 and
+    // 489 events. If one of them watched the whole backlog instead, there would be 590 or more.
     for (large, small, snapshots, max_events) in
-        [(400, 0, 2, 300), (0, 300, 2, 5000), (50, 0, 2, 5000), (250, 21, 3, 400)]
+        [(400, 0, 2, 500), (0, 300, 2, 5000), (50, 0, 2, 5000), (250, 21, 3, 500)]
     {
         put_values(&cluster, 1, 1);
         wait_for_archive(&cluster, &agents);
