@@ -113,7 +113,7 @@ impl RecoveryRun<'_> {
 
         let held = host.platform.hold(self.context.on_event).await?;
         self.record(Done::with(held));
-        // Nobody has agreed to discard later writes. The next run diagnoses them.
+        // The operator has not agreed to discard later writes. The next run diagnoses them.
         if has_written_since(host, journal) {
             return Err(error);
         }
