@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use etcdr_tests::backup::BackupFixture;
 use etcdr_tests::certs::Certs;
 use etcdr_tests::etcd::{Cluster, ClusterSettings, TestMember, initial_cluster};
+use etcdr_tests::fleet::wait_until;
 use etcdr_tests::oracle::ClusterContents;
 use etcdr_tests::process::{CommandOutput, command, run_to_exit};
 use etcdr_tests::proxy::{Fault, Proxy};
@@ -80,8 +81,13 @@ fn etcdctl_command_lines_print_the_same_output_with_etcdr(version: &EtcdVersion)
     let cluster = Cluster::new(version, 1, &PathBuf::from(backup.path("live")));
     workload::write(&cluster, 7, 12);
 
+    // Since 3.6, a save prints the storage version, which etcd sets some seconds after its start.
     let file = backup.path("file.db");
-    cluster.ctl(&["snapshot", "save", &file]);
+    let has_final_output = || {
+        let output = cluster.ctl(&["snapshot", "save", &file]);
+        version.number < (3, 6, 0) || output.contains("Server version")
+    };
+    wait_until("etcd has a storage version", has_final_output, || cluster.log());
     let source = SourceSnapshot::for_version(version);
     let raw = source.raw_db.display().to_string();
     let new_file = backup.path("new.db");
