@@ -117,6 +117,17 @@ impl RepositoryCopy<'_> {
         std::fs::remove_file(self.signature(index)).unwrap();
     }
 
+    /// Applies `change` to the last manifest, and dates its save too late to overlap the others.
+    fn save_last_snapshot_later(&self, change: impl FnOnce(&mut Value)) {
+        let later = chrono::Utc::now() + chrono::Duration::minutes(2);
+        let id = format!("{}{}", later.format("%Y%m%dT%H%M%SZ"), &self.base.ids[2][16..]);
+        self.rename_snapshot(2, &id, |value| {
+            value["started_at"] = json!(later);
+            value["finished_at"] = json!(later);
+            change(value);
+        });
+    }
+
     fn write(&self, key: &str, bytes: &[u8]) {
         let path = self.root.join(key);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -272,10 +283,10 @@ fn manifest_cases() -> Vec<DefectCase> {
         DefectCase("manifest.chain.fork", ALL_LEVELS, 3, &[], |repo| {
             let mut previous = Value::Null;
             repo.edit_manifest(1, |value| previous = value["previous_manifest_sha256"].clone());
-            repo.edit_manifest(2, |value| value["previous_manifest_sha256"] = previous);
+            repo.save_last_snapshot_later(|value| value["previous_manifest_sha256"] = previous);
         }),
         DefectCase("manifest.chain.restart", ALL_LEVELS, 3, &[], |repo| {
-            repo.edit_manifest(2, |value| {
+            repo.save_last_snapshot_later(|value| {
                 value.as_object_mut().unwrap().remove("previous_manifest_sha256");
             });
         }),

@@ -17,6 +17,10 @@ use etcdr_schemas::{ClusterId, ClusterName, Sha256Digest, SnapshotId};
 use super::kinds;
 use super::manifest_facts::{AuditedManifest, ManifestDetails, ManifestState};
 
+/// The time that a save may need to link and store its manifest, which it does after `finished_at`.
+/// It also covers small differences between the clocks of the hosts.
+const COMMIT_TIME: Duration = Duration::minutes(1);
+
 /// The age limits that an audit checks.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
@@ -182,7 +186,8 @@ fn manifest_chain_findings(
         let oldest = *chain.oldest_snapshot_time.get_or_insert(fact.id.time());
         let is_oldest = oldest == fact.id.time();
         // A save cannot refer to one that is still running, as when several agents start at once.
-        let is_concurrent = chain.saved_until > Some(details.saving.start);
+        let is_concurrent =
+            chain.saved_until.is_some_and(|end| details.saving.start - end < COMMIT_TIME);
         chain.saved_until = chain.saved_until.max((!is_in_future).then_some(details.saving.end));
 
         let Some(previous) = details.previous_manifest_sha256 else {
@@ -384,7 +389,7 @@ mod tests {
             repository_id: None,
             is_taken_by_etcdr: true,
             taken_at: None,
-            saving: std::ops::Range::default(),
+            saving: time(n)..time(n),
             is_suspect: false,
             revision,
             cluster_id: Some(ClusterId(7)),
@@ -790,34 +795,39 @@ mod tests {
     #[test]
     fn overlapping_saves_neither_fork_nor_restart_the_chain() {
         let cases = [(Some(digest(2)), "manifest.chain.fork"), (None, "manifest.chain.restart")];
-        for ((previous, code), finished) in cases.iter().flat_map(|it| [(it, 8), (it, 9), (it, 10)])
+        for ((previous, code), finished) in cases.iter().flat_map(|it| [(it, 7), (it, 8), (it, 9)])
         {
             let mut facts = chain_of(5);
             edit_details(&mut facts[1], |details| details.saving = time(7)..time(finished));
             edit_details(&mut facts[0], |details| {
                 (details.previous_manifest_sha256, details.saving) = (*previous, time(9)..time(11));
             });
-            assert_eq!(finding_codes(&facts), Vec::from_iter((finished <= 9).then_some(*code)));
+            assert_eq!(finding_codes(&facts), Vec::from_iter((finished <= 8).then_some(*code)));
         }
     }
 
     proptest! {
-        /// Each save has a start, a delay until it reads etcd, and another until it commits.
+        /// Each save has a start, and delays until it reads etcd, until it has finished its
+        /// manifest, until it chooses the predecessor, and until it stores the manifest.
         #[test]
         fn saves_in_any_interleaving_have_no_findings(
-            saves in prop::collection::vec((0_i64..40, 0_i64..8, 1_i64..16), 2..8),
+            saves in prop::collection::vec(
+                (0_i64..160, 0_i64..8, 1_i64..16, 0_i64..30, 1_i64..30),
+                2..8,
+            ),
         ) {
             let at = |seconds: i64| time(1) + Duration::seconds(seconds);
-            let saves = (1..).zip(saves).map(|(n, (start, read, commit)): (u8, _)| {
+            let saves = (1..).zip(saves).map(|(n, (start, read, finish, link, store)): (u8, _)| {
                 let id = SnapshotId::new(at(start), Revision(200 + start + read), n.into());
-                (id, n, at(start + read + commit))
+                let finished = start + read + finish;
+                (id, n, at(finished), at(finished + link), at(finished + link + store))
             });
-            let mut saves: Vec<_> = saves.collect();
-            saves.sort_by_key(|(_, _, finished)| *finished);
+            let saves: Vec<_> = saves.collect();
 
             let mut facts = vec![fact(0, None)];
-            for (index, &(id, n, finished)) in saves.iter().enumerate() {
-                let previous = saves[..index].iter().max().map_or(0, |(_, n, _)| *n);
+            for &(id, n, finished, linked, _) in &saves {
+                let visible = saves.iter().filter(|(.., stored)| *stored <= linked);
+                let previous = visible.max().map_or(0, |(_, n, ..)| *n);
                 let mut saved = AuditedManifest { id, ..fact(n, Some(previous)) };
                 edit_details(&mut saved, |details| {
                     (details.saving, details.revision) = (id.time()..finished, id.revision());
