@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use etcdr_backup::error::list_sources_advice;
 use etcdr_platform::error::with_commands;
-use etcdr_schemas::ExitCode::{Failed, Key, NotCovered};
+use etcdr_schemas::ExitCode::{Claimed, Failed, Key, NotCovered};
 use etcdr_schemas::notice::Unevaluated;
 use etcdr_schemas::{ClusterId, Diagnose, Diagnosis, Message, Revision, Subcommand, message};
 use etcdr_setup::error::safe::{DATA_MOVED_ASIDE, NOTHING_STOPPED};
@@ -105,6 +105,12 @@ pub enum RecoverError {
         /// This host's data directory.
         data_dir: PathBuf,
     },
+    /// etcd has run again after the stop, and the operator has not agreed to discard its writes.
+    #[error(
+        "refusing to replace the data: etcd started again during the recovery, and may have \
+         accepted writes"
+    )]
+    StartedAgain,
     /// etcd started, but not on the restored data.
     #[error(
         "etcd is serving unexpected data: it reports cluster {} at revision {}, but the \
@@ -170,6 +176,7 @@ impl Diagnose for RecoverError {
                     " prints the commands. To discard the writes, add --rollback."
                 ],
             ),
+            Self::StartedAgain => (Claimed, DATA_KEPT_NOTE, diagnose_advice()),
             Self::NotRestoredData { .. } => (Failed, DATA_MOVED_ASIDE, DATA_DIR_ADVICE.into()),
             Self::QuotaTooSmall { suggested_quota, .. } => (
                 Failed,
@@ -190,6 +197,7 @@ pub(crate) fn wrap_error_after_changes(error: Error) -> Error {
             RecoverError::WrongCluster { .. }
             | RecoverError::UnrelatedCluster { .. }
             | RecoverError::NoPeerUrl
+            | RecoverError::StartedAgain
             | RecoverError::NewerLocalData { .. },
         ) => error,
         _ => Error::DuringRecovery(Box::new(error)),

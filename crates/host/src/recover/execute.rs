@@ -63,6 +63,8 @@ pub(crate) struct RecoveryRun<'a> {
     has_saved_current_data: bool,
     impact: ClientImpact,
     omissions: Omissions,
+    /// The reasons to check the recovered data, unless a running stage's journal has them.
+    data_warnings: Vec<String>,
     /// The point in time that the preflight checks built and verified, until it is restored.
     built_source: Option<Choice<BuiltPoint>>,
     receipt: Option<RestoreReceipt>,
@@ -114,6 +116,7 @@ impl<'a> RecoveryRun<'a> {
             has_saved_current_data: false,
             impact: ClientImpact::without_source(facts),
             omissions: Omissions::default(),
+            data_warnings: Vec::new(),
             built_source: None,
             receipt: None,
             prepared_move: None,
@@ -158,8 +161,7 @@ impl<'a> RecoveryRun<'a> {
         checked: Option<CheckedSource>,
         omissions: Omissions,
     ) -> Result<Outcomes, Error> {
-        let done = self.accept_omissions(omissions)?;
-        self.record(done);
+        self.accept_omissions(omissions)?;
         let source = checked.as_ref().map(|checked| checked.source.clone());
         if let Some(checked) = checked {
             self.accept_source(checked)?;
@@ -176,7 +178,9 @@ impl<'a> RecoveryRun<'a> {
         self.guard.is_finished = true;
 
         let can_undo = self.host_control.journal()?.is_some_and(|last| can_undo(task, &last));
-        let Self { steps, total, omissions, .. } = self;
+        let Self { steps, total, omissions, data_warnings, .. } = self;
+        let checks = data_warnings.iter().map(|warning| format!("Check your data: {warning}"));
+        let total = Done::default().and_tasks(checks).and(total);
         let is_running = total.is_running;
         let follow_ups = total.into_follow_ups();
         Ok(Outcomes { steps: steps.finish(), follow_ups, is_running, source, omissions, can_undo })
@@ -224,30 +228,36 @@ impl<'a> RecoveryRun<'a> {
             Stage::Journaled(stages) => {
                 let host = host?;
                 let mut journal = self.journal_for(host, task)?;
-                self.host_control.write_journal(&journal)?;
+                self.write_journal_with_warnings(&mut journal)?;
                 for stage in stages {
                     let done = Box::pin(self.run_journaled(host, &mut journal, stage)).await?;
                     self.record(done);
                 }
+                self.data_warnings = journal.data_warnings;
                 Ok(Done::default())
             }
         }
     }
 
+    /// Moves the warnings about the data into the `journal`, so that they survive an interruption.
+    fn write_journal_with_warnings(&mut self, journal: &mut Journal) -> Result<(), Error> {
+        journal.add_data_warnings(self.data_warnings.drain(..));
+        self.host_control.write_journal(journal)
+    }
+
     /// Reports the data that the task omits, unless that data stops it.
-    fn accept_omissions(&mut self, omissions: Omissions) -> Result<Done, RecoverError> {
+    fn accept_omissions(&mut self, omissions: Omissions) -> Result<(), RecoverError> {
         if let Some(names) = omissions.blockers() {
             return Err(RecoverError::Unevaluated(names));
         }
-        let mut tasks = Vec::new();
         for finding in omissions.describe() {
             (self.context.on_event)(Event::Info(&finding));
             if omissions.affect_result() {
-                tasks.push(format!("Check your data: {finding}"));
+                self.data_warnings.push(finding);
             }
         }
         self.omissions = omissions;
-        Ok(Done::default().and_tasks(tasks))
+        Ok(())
     }
 
     /// Reports the verified source, and keeps what the restore needs of it.
@@ -260,11 +270,8 @@ impl<'a> RecoveryRun<'a> {
             tokens.keep(&token)?;
         }
 
-        let mut tasks: Vec<_> = impact.patroni_advice().collect();
-        if let Some(warning) = accounts_warning {
-            tasks.push(format!("Check your data: {warning}"));
-        }
-        self.record(verified.and_tasks(tasks));
+        self.data_warnings.extend(accounts_warning);
+        self.record(verified.and_tasks(impact.patroni_advice()));
         self.impact = impact;
         self.built_source = built;
 

@@ -62,6 +62,25 @@ fn without_a_repository_the_wal_alone_is_only_used_on_request() {
 }
 
 #[test]
+fn warnings_of_the_replay_are_reported_by_the_run_that_finishes() {
+    run_isolated(|| {
+        for step in ["recover.step-stopped", "recover.step-restored", "recover.step-started"] {
+            let mut host = Host::new();
+            host.backup.unset_env("ETCDR_REPOSITORY");
+            host.put("one");
+            lose_database(&mut host);
+
+            let args = ["--from", &host.backup.path("etcd"), "--yes"];
+            host.kill_after_step(wording(step), &args);
+            let resumed = host.report(&args, 3).to_string();
+            let warning = format!("Check your data: {}", wording("recover.wal-alone"));
+            assert!(resumed.contains(&warning), "{step}: {resumed}");
+            assert_eq!(host.value(), "two");
+        }
+    });
+}
+
+#[test]
 fn writes_that_only_reached_the_wal_are_restored() {
     run_isolated(|| {
         let mut host = Host::with_flags("    - --backend-batch-interval=1h\n");

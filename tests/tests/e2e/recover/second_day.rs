@@ -228,13 +228,14 @@ fn snapshot_files_are_sources_as_they_are_for_restore() {
 #[test]
 fn etcd_that_starts_late_is_stopped_again_and_keeps_its_writes() {
     run_isolated(|| {
-        let host = Host::new();
-        host.put("one");
-        let id = host.save();
-        let faults = FileFaults::new(host.backup.dir(), "restore");
-        let [preload, control] = faults.env();
-
-        for (late_write, code) in [(None, 0), (Some("late"), 11)] {
+        // An etcd that does not flush, and is killed, has its last write only in the WAL.
+        let cases = [(None, false, 0), (Some("late"), false, 11), (Some("late"), true, 11)];
+        for (late_write, is_killed, code) in cases {
+            let host = Host::with_flags(if is_killed { NO_FLUSH } else { "" });
+            host.put("one");
+            let id = host.save();
+            let faults = FileFaults::new(host.backup.dir(), "restore");
+            let [preload, control] = faults.env();
             host.put("two");
             let pod = fs::read_to_string(host.manifest()).unwrap();
             faults.start(FileFault::Hang, "kubernetes/manifests)");
@@ -254,7 +255,17 @@ fn etcd_that_starts_late_is_stopped_again_and_keeps_its_writes() {
             if let Some(value) = late_write {
                 host.put(value);
             }
+            if is_killed {
+                late.signal("STOP");
+            }
             faults.end();
+            if is_killed {
+                let status = format!("/proc/{}/status", late.id());
+                let no_signal = "ShdPnd:\t0000000000000000";
+                let is_signaled = || !fs::read_to_string(&status).unwrap().contains(no_signal);
+                wait_until("etcd is told to stop", is_signaled, || restore.log());
+                late.kill();
+            }
 
             assert_eq!(restore.wait(), code, "{}", restore.log());
             assert!(!late.is_running());

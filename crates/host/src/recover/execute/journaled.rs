@@ -18,12 +18,14 @@ use super::restore::restore_in_place;
 use super::save::{Unsaved, save_snapshot};
 use super::{RecoveryRun, hand_over};
 use crate::Error;
+use crate::error::recover::RecoverError;
 use crate::recover::confirm;
 use crate::recover::decision::join_of_peer;
 use crate::recover::host::journal::{Journal, Origin, RecoveryPhase, receipt_in};
 use crate::recover::host::local::{database_in, revision_of};
 use crate::recover::outcomes::{Done, FollowUp};
 use crate::recover::plan::stages::{JournaledStage, Kind};
+use crate::recover::probe::overtaken::may_have_later_writes;
 use crate::recover::probe::replay;
 use crate::recover::request::Action;
 use crate::recover::step::Step;
@@ -106,16 +108,19 @@ impl RecoveryRun<'_> {
         host: &LocalMember,
         journal: &mut Journal,
     ) -> Result<Done, Error> {
-        let error = match Box::pin(self.try_replace_data(host, journal)).await {
-            Err(error) if replay::is_file_lock_error(&error) => error,
-            result => return result,
-        };
+        let result = Box::pin(self.try_replace_data(host, journal)).await;
+        if !result.as_ref().is_err_and(replay::is_file_lock_error) {
+            return result;
+        }
 
         let held = host.platform.hold(self.context.on_event).await?;
         self.record(Done::with(held));
         // The operator has not agreed to discard later writes. The next run diagnoses them.
-        if has_written_since(host, journal) {
-            return Err(error);
+        let near = self.facts.spare_dir.as_deref();
+        if let Some(data) = Box::pin(replay::read_stopped_data(self.context, host, near)).await
+            && may_have_later_writes(&data, journal)
+        {
+            return Err(RecoverError::StartedAgain.into());
         }
         Box::pin(self.try_replace_data(host, journal)).await
     }
@@ -127,7 +132,7 @@ impl RecoveryRun<'_> {
         journal: &mut Journal,
     ) -> Result<Done, Error> {
         let context = self.context;
-        let warnings = Box::pin(self.stage_source_database(host, journal)).await?;
+        Box::pin(self.stage_source_database(host, journal)).await?;
         if receipt_in(&host.data_dir, journal).is_none() {
             host.platform.prepare_directories().await?;
             let built = self.built_source.take();
@@ -138,7 +143,7 @@ impl RecoveryRun<'_> {
 
         journal.before = journal.moved_aside_from(&host.data_dir);
         self.host_control.complete_phase(journal, RecoveryPhase::Restored)?;
-        Ok(Done::with(format!("Restored {}", host.data_dir.display())).and_tasks(warnings))
+        Ok(Done::with(format!("Restored {}", host.data_dir.display())))
     }
 
     /// Starts etcd on the restored directory, and confirms that it serves the restored data.
@@ -174,26 +179,26 @@ impl RecoveryRun<'_> {
         confirm::check_cluster_identity(&client, receipt.plan.cluster_id, hash_kv.revision).await?;
 
         let is_compared = confirm::compare_hash_kv(&client, hash_kv).await?;
+        let confirmed = if is_compared {
+            "cluster ID, revision and HashKV"
+        } else {
+            let warning = "etcd accepted writes before its HashKV could be compared";
+            journal.add_data_warnings([warning.to_owned()]);
+            "cluster ID and revision"
+        };
         self.host_control.complete_phase(journal, RecoveryPhase::Confirmed)?;
-        if is_compared {
-            return Ok(Done::with(
-                "Started etcd, and confirmed its cluster ID, revision and HashKV",
-            ));
-        }
-        let task = "Check your data: etcd accepted writes before its HashKV could be compared";
-        let started = Done::with("Started etcd, and confirmed its cluster ID and revision");
-        Ok(started.and_tasks([task.to_owned()]))
+        Ok(Done::with(format!("Started etcd, and confirmed its {confirmed}")))
     }
 
     /// Replays the source's WAL, and keeps the source database outside the data directory. The
     /// restore moves that directory aside, and must be able to find its source again if the process
-    /// is killed. Returns the tasks that the replay leaves.
+    /// is killed.
     async fn stage_source_database(
         &self,
         host: &LocalMember,
         journal: &mut Journal,
-    ) -> Result<Vec<String>, Error> {
-        let Origin::Database { path, bump } = &journal.origin else { return Ok(Vec::new()) };
+    ) -> Result<(), Error> {
+        let Origin::Database { path, bump } = &journal.origin else { return Ok(()) };
         let revision_gap = bump.saturating_sub(DEFAULT_BUMP_MARGIN);
 
         let mut replayed = None;
@@ -217,16 +222,12 @@ impl RecoveryRun<'_> {
             journal.origin = journal_origin_for_database(copy, None, highest);
         }
 
-        journal.replay = None;
-        self.host_control.write_journal(journal)?;
-
-        let mut tasks = Vec::new();
         if let Some(replayed) = &replayed {
-            for warning in replay::wal_replay_warnings(replayed) {
-                tasks.push(format!("Check your data: {}", warning.text));
-            }
+            let warnings = replay::wal_replay_warnings(replayed);
+            journal.add_data_warnings(warnings.iter().map(|warning| warning.text.to_string()));
         }
-        Ok(tasks)
+        journal.replay = None;
+        self.host_control.write_journal(journal)
     }
 
     /// Waits for the hosts that are joining, and returns the join of each that is still missing.
@@ -298,11 +299,6 @@ impl RecoveryRun<'_> {
         }
         Ok(saved.running())
     }
-}
-
-/// Returns `true` if the stopped member's database is ahead of the one that the journal records.
-fn has_written_since(host: &LocalMember, journal: &Journal) -> bool {
-    revision_of(&host.data_dir.join(DATABASE)) > journal.own_revision
 }
 
 /// Returns the member list of this host's etcd, or an empty list if the request fails.

@@ -12,14 +12,14 @@ use super::join::ClusterJoin;
 use crate::Error;
 use crate::recover::confirm;
 use crate::recover::host::journal::{Journal, Origin, RecoveryPhase};
-use crate::recover::host::local::{LocalDatabase, WalReplayState, revision_of};
+use crate::recover::host::local::{WalReplayState, revision_of};
 use crate::recover::omissions::Omissions;
 use crate::recover::outcomes::Done;
 use crate::recover::plan::removable_members;
 use crate::recover::plan::target::ExpectedCluster;
 use crate::recover::preflight::admission::identify_cluster;
 use crate::recover::preflight::server_token::token_of_cluster;
-use crate::recover::probe::replay;
+use crate::recover::probe::replay::read_stopped_data;
 use crate::recover::request::{Action, JoinOptions};
 
 impl RecoveryRun<'_> {
@@ -29,14 +29,14 @@ impl RecoveryRun<'_> {
         host: &LocalMember,
         journal: &mut Journal,
     ) -> Result<Done, Error> {
-        let Self { request, context, facts, host_control, .. } = *self;
+        let Self { request, context, facts, .. } = *self;
         if journal.join.wait && facts.local_revision().is_some() {
             let undo = request.follow_up(Action::Undo).confirmed().render();
             (context.on_event)(Event::Info(&format!("To cancel, press Ctrl-C and run: {undo}")));
         }
 
         let url = cluster_url(journal);
-        let (expectation, mut done) = Box::pin(self.expect_cluster(host, journal.join)).await?;
+        let expectation = Box::pin(self.expect_cluster(host, journal.join)).await?;
         let writes = expectation.check_no_newer_local_writes(journal.join.seed_revision);
         writes.map_err(|rejection| expectation.rejection_error(rejection, url))?;
         let connect = host.connect.with_endpoint(url);
@@ -44,13 +44,13 @@ impl RecoveryRun<'_> {
         self.join_token = Box::pin(token_of_cluster(context, facts, host, &connect)).await?;
 
         journal.joined_cluster = Some(target.cluster_id);
-        host_control.write_journal(journal)?;
+        self.write_journal_with_warnings(journal)?;
         let removable = removable_members(request, facts);
         let removed = self.cluster_join(host, journal).remove_lost_members(&removable).await?;
-        if removed > 0 {
-            done.did.push(format!("Removed {}", counted(removed, "lost member")));
+        if removed == 0 {
+            return Ok(Done::default());
         }
-        Ok(done)
+        Ok(Done::with(format!("Removed {}", counted(removed, "lost member"))))
     }
 
     /// Removes this host's old member from the cluster, and moves its data aside.
@@ -115,7 +115,7 @@ impl RecoveryRun<'_> {
         &mut self,
         host: &LocalMember,
         options: JoinOptions,
-    ) -> Result<(ExpectedCluster, Done), Error> {
+    ) -> Result<ExpectedCluster, Error> {
         let facts = self.facts;
         let mut expectation = ExpectedCluster::new(facts, options, self.request.force);
         let final_revision = revision_of(&host.data_dir.join(DATABASE));
@@ -129,17 +129,14 @@ impl RecoveryRun<'_> {
         if is_unexamined
             && !options.rollback
             && facts.may_join_other_cluster(options)
-            && let Some(mut data) =
-                LocalDatabase::from_data_dir(&host.data_dir, host.wal_dir.as_deref())
+            && let Some(data) =
+                read_stopped_data(self.context, host, facts.spare_dir.as_deref()).await
         {
-            data.check_integrity().await;
-            replay::try_wal_replay(self.context, &mut data, facts.spare_dir.as_deref()).await;
             let is_foreign = facts.is_foreign_cluster(data.cluster_uid.as_deref());
             expectation.wal_revision = if is_foreign { None } else { data.restorable_revision() };
-            let omitted = self.accept_omissions(Omissions::of_join(facts, Some(&data), options))?;
-            return Ok((expectation, omitted));
+            self.accept_omissions(Omissions::of_join(facts, Some(&data), options))?;
         }
-        Ok((expectation, Done::default()))
+        Ok(expectation)
     }
 }
 

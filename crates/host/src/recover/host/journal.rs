@@ -82,6 +82,10 @@ pub(crate) struct Journal {
     /// The move to another address that is part of this recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) moved: Option<MoveRecord>,
+    /// The reasons to check the recovered data. The run that finishes the recovery reports them,
+    /// and may be unable to find them again.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) data_warnings: Vec<String>,
 }
 
 /// The source of a recovery's data.
@@ -137,6 +141,7 @@ impl Journal {
             directory_birth: None,
             abandoned_at: None,
             moved: None,
+            data_warnings: Vec::new(),
             began_at,
             request,
             origin,
@@ -152,6 +157,15 @@ impl Journal {
             highest_revision: None,
             join: JoinOptions::default(),
             joined_cluster: None,
+        }
+    }
+
+    /// Adds the `warnings` that an earlier run has not recorded.
+    pub(crate) fn add_data_warnings(&mut self, warnings: impl IntoIterator<Item = String>) {
+        for warning in warnings {
+            if !self.data_warnings.contains(&warning) {
+                self.data_warnings.push(warning);
+            }
         }
     }
 

@@ -268,6 +268,11 @@ impl LocalDatabase {
         }
     }
 
+    /// Returns the highest revision of the database or its WAL, even if that cannot be restored.
+    pub(crate) fn highest_revision(&self) -> Option<Revision> {
+        self.revision.max(self.restorable_revision())
+    }
+
     /// Returns `true` if the WAL can only be replayed on an empty database.
     pub(crate) fn wal_needs_empty_base(&self) -> bool {
         self.wal_replay_summary().is_some_and(|replayed| replayed.base == SalvageBase::Empty)

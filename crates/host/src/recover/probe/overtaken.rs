@@ -7,6 +7,7 @@ use etcdr_schemas::{Revision, Term};
 
 use super::facts::{ClusterFacts, JournalState};
 use crate::recover::host::journal::{Journal, Origin};
+use crate::recover::host::local::{LocalDatabase, WalReplayState};
 use crate::recover::request::Action;
 
 /// The Raft term of restored data on which etcd has never run.
@@ -75,6 +76,13 @@ pub(crate) fn find_overtaking(
         .chain(&facts.backups.skipped)
         .find(|skipped| skipped.is_unreadable() && skipped.may_be_newer_than(Some(known)))?;
     Some(format!("{} cannot be checked for later writes", unreadable.entry.name))
+}
+
+/// Returns `true` unless the stopped member's `data` is known to end where the `journal` records.
+pub(crate) fn may_have_later_writes(data: &LocalDatabase, journal: &Journal) -> bool {
+    data.highest_revision() > journal.own_revision
+        || data.has_unreadable_part()
+        || data.wal == WalReplayState::Locked
 }
 
 /// Returns the revision of this host's member, unless etcd has never run on its data.

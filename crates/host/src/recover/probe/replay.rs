@@ -7,6 +7,7 @@ use std::time::Duration;
 use etcdr_backup::lookup::keyspace::Keyspace;
 use etcdr_backup::lookup::records::RecordSummary;
 use etcdr_backup::lookup::{BuildOptions, Locate, Purpose, Reference, Source};
+use etcdr_platform::member::LocalMember;
 use etcdr_recovery::restore::{OpenedSource, open_with_replay};
 use etcdr_recovery::salvage::ReplayOptions;
 use etcdr_recovery::salvage::notices::{etcd_replays_more, is_intact_database};
@@ -173,6 +174,18 @@ pub(crate) async fn try_wal_replay(
         base_snapshot,
         reached_revision: salvage.revision,
     });
+}
+
+/// Reads a member's data again after a stop, including the writes that are only in its WAL.
+pub(crate) async fn read_stopped_data(
+    context: &Context<'_>,
+    host: &LocalMember,
+    near: Option<&Path>,
+) -> Option<LocalDatabase> {
+    let mut data = LocalDatabase::from_data_dir(&host.data_dir, host.wal_dir.as_deref())?;
+    data.check_integrity().await;
+    try_wal_replay(context, &mut data, near).await;
+    Some(data)
 }
 
 /// Returns the reason why a replay has rejected the member's own database as its base, if it has.

@@ -479,7 +479,7 @@ impl ClusterFacts {
     pub(crate) fn own_highest_revision(&self) -> Option<Revision> {
         let running = self.own_member_state.status().map(|status| status.revision);
         let Some(data) = &self.database else { return running };
-        data.revision.max(data.restorable_revision()).max(running)
+        data.highest_revision().max(running)
     }
 
     /// Returns the members of this host's cluster, including those that its running member lists.
