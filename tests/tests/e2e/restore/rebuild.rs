@@ -379,8 +379,8 @@ fn checklist_has_the_diff_that_names_later_nodes_and_volumes() {
 
     backup.unset_env("ETCDR_REPOSITORY");
     backup.unset_env("ETCDR_IDENTITY");
-    let words: Vec<_> = ["diff", "--warnings-ok"].into_iter().chain(arguments.split(' ')).collect();
-    let text = backup.run(&words).assert_ok().stdout_text();
+    let words: Vec<_> = ["diff"].into_iter().chain(arguments.split(' ')).collect();
+    let text = backup.run(&words).assert_code(0).stdout_text();
     for (name, is_listed) in [
         ("removed-node", true),
         ("added-volume", true),
