@@ -25,6 +25,7 @@ mod requests;
 mod reverting;
 mod salvaging;
 mod saving;
+mod shapes;
 mod standbys;
 mod streaming;
 mod undeleting;
@@ -134,6 +135,7 @@ async fn run_separate_benchmark(
             salvaging::run(settings, megabytes.parse()?).await?
         }
         "saving" => saving::run(settings).await?,
+        "shapes" => shapes::run(settings).await?,
         "undeleting" => undeleting::run(settings).await?,
         // These use the test harness, which blocks and takes the binary from `ETCDR_BIN`.
         "aging" => tokio::task::spawn_blocking(aging::run).await??,
