@@ -119,7 +119,8 @@ impl RepositoryCopy<'_> {
 
     /// Applies `change` to the last manifest, and dates its save too late to overlap the others.
     fn save_last_snapshot_later(&self, change: impl FnOnce(&mut Value)) {
-        let later = chrono::Utc::now() + chrono::Duration::minutes(2);
+        let saved: etcdr_schemas::SnapshotId = self.base.ids[2].parse().unwrap();
+        let later = saved.time() + chrono::Duration::minutes(2);
         let id = format!("{}{}", later.format("%Y%m%dT%H%M%SZ"), &self.base.ids[2][16..]);
         self.rename_snapshot(2, &id, |value| {
             value["started_at"] = json!(later);
