@@ -47,14 +47,16 @@ pub(crate) fn absolute_path(path: &Path) -> Result<PathBuf> {
         .with_context(|| format!("cannot determine the absolute path of {}", path.display()))
 }
 
-/// Runs `work` on tokio's blocking thread pool and returns its result.
-pub(crate) async fn run_blocking<T: Send + 'static>(
+/// Starts `work` on tokio's blocking thread pool at once, and returns its future result.
+pub(crate) fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(Failure::from_undiagnosed_error)
-        .context("a worker thread exited unexpectedly")
+) -> impl Future<Output = Result<T>> {
+    let task = tokio::task::spawn_blocking(work);
+    async {
+        task.await
+            .map_err(Failure::from_undiagnosed_error)
+            .context("a worker thread exited unexpectedly")
+    }
 }
 
 impl Global {

@@ -124,15 +124,15 @@ impl Args {
         }
 
         // Linux refuses to create a thread while another calls `exec`, so this one starts first.
-        let joining = tokio::task::spawn_blocking(move || supervisor_thread.join());
+        let joining = context::run_blocking(move || supervisor_thread.join());
         let is_reload = !stop.is_raised();
         wanted_sender.send_replace(if is_reload {
             DesiredState::HandOver
         } else {
             DesiredState::End
         });
-        let joined = joining.await.map_err(Failure::from_undiagnosed_error)?;
-        joined
+        joining
+            .await?
             .map_err(|_| Failure::from_message("the supervisor failed but left etcd running"))??;
         if is_reload {
             return Err(restart::exec_installed_binary())
