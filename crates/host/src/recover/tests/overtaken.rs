@@ -7,7 +7,8 @@ use etcdr_schemas::{RaftIndex, Revision, Term};
 use etcdr_setup::support::skipped::SkippedData;
 
 use super::super::host::journal::{Journal, Origin};
-use super::super::probe::overtaken::find_overtaking;
+use super::super::host::local::WalReplayState;
+use super::super::probe::overtaken::{find_overtaking, may_have_later_writes};
 use super::super::request::Action;
 use super::{
     DOWN, FactsChange, NO_DATA, PEERS_DOWN, RESTORED_REVISION, database, facts_with,
@@ -81,4 +82,22 @@ fn journal_is_abandoned_exactly_if_something_may_have_advanced() {
         let reason = find_overtaking(&Action::Recover, &facts, journal);
         assert_eq!(reason.is_some(), expected, "row {row}: {reason:?}");
     }
+}
+
+#[test]
+fn data_after_a_late_start_is_replaced_only_if_it_ends_at_the_stop() {
+    let unreadable: FactsChange = |f| {
+        let skipped = SkippedData::unreadable_file("wal", "I/O error");
+        f.database.as_mut().unwrap().skipped.push(skipped);
+    };
+    let locked: FactsChange = |f| f.database.as_mut().unwrap().wal = WalReplayState::Locked;
+    let unchanged: FactsChange = |_| {};
+    let journal = journal(Origin::Point, Some(100), None);
+
+    let refusals = [unchanged, WRITES_IN_WAL, unreadable, locked].map(|change| {
+        let facts = facts_with(&[DOWN, change]);
+        may_have_later_writes(facts.database.as_ref().unwrap(), &journal)
+    });
+
+    assert_eq!(refusals, [false, true, true, true]);
 }
