@@ -106,11 +106,11 @@ kinds! {
     /// Chunk checksums older than `--grace` have no manifest.
     CHUNKS_ORPHAN = "pieces.orphan", Notice,
         "No action is needed. Pruning deletes the chunk list after the grace period.";
-    /// Two manifests have the same predecessor, although their saves did not overlap.
+    /// Two manifests have the same predecessor, although their saves were at least a minute apart.
     CHAIN_FORK = "manifest.chain.fork", Warning,
         "Check the clocks of the hosts that save snapshots. If they agree, find out who wrote a \
          second chain of manifests.";
-    /// A manifest has no predecessor, although older snapshots exist.
+    /// A manifest has no predecessor, although an older save ended at least a minute before.
     CHAIN_RESTART = "manifest.chain.restart", Warning,
         "Find out whether two backups started concurrently or a second chain of manifests was \
          written.";
