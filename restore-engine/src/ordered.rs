@@ -7,7 +7,7 @@
 //! 1. The first pass keeps the tree, the small buckets and a summary of each record. That is enough
 //!    to decide which records are wanted, and to put the leaves in order.
 //! 2. The second pass hands the wanted records to a `sorter`, which returns them in order. If
-//!    the file is in the page cache, this pass follows the tree instead.
+//!    the source has cheap seeks, as a local copy has, this pass follows the tree instead.
 //!
 //! If the index exceeds its memory limit or a page is corrupt, batches of pages that are read in
 //! file order take the place of the first pass. That takes about one more pass for each gigabyte.
@@ -20,7 +20,7 @@ use etcdr_schemas::{Diagnose as _, ExitCode, Progress, ReadAt, Revision, workers
 use sorter::{RecordSorter, SortLimits};
 
 use crate::check::structure::Outline;
-use crate::check::summaries::{LeafSummaries, LeafSummarySink};
+use crate::check::summaries::{LeafSummaries, LeafSummarySink, Summarize};
 use crate::disk::pipe::read_ahead;
 use crate::disk::space::TemporarySpace;
 use crate::disk::temporary::TemporaryFile;
@@ -57,9 +57,12 @@ pub(crate) struct Indexer {
 impl Indexer {
     /// Creates an indexer for the records up to revision `up_to`.
     pub(crate) fn new(up_to: Revision, scratch_dir: Option<&Path>) -> Self {
-        let summarizer = LeafSummarizer::with_keys(up_to);
-        let summarize = move |page, node: &Node<'_>| Some(summarizer.summarize(page, node));
-        Self { sink: LeafSummarySink::new(summarize, SUMMARY_SPILL_BYTES, scratch_dir), up_to }
+        let new_summarizer = |_| -> Box<Summarize<'static, ()>> {
+            let summarizer = LeafSummarizer::with_keys(up_to);
+            Box::new(move |page, node| Some(summarizer.summarize(page, node)))
+        };
+        let summarizers = (0..workers::for_pages()).map(new_summarizer);
+        Self { sink: LeafSummarySink::new(summarizers, SUMMARY_SPILL_BYTES, scratch_dir), up_to }
     }
 
     /// Returns the index of `db`, whose bytes this indexer has received.

@@ -32,9 +32,8 @@ use super::file::{self, Content};
 use super::structure::{
     Outline, Structure, check_with_visitor, is_damage_beyond_freelist, structure,
 };
-use super::summaries::{LeafSummaries, LeafSummarySink};
+use super::summaries::{LeafSummaries, LeafSummarySink, Summarize};
 use crate::format::bolt::db::ReadWindow;
-use crate::format::bolt::page::Node;
 use crate::format::bolt::page_reader::{LeafVisitor as _, walk_leaves};
 use crate::format::bolt::{Bucket, Db, Root, ScanBudget};
 use crate::format::facts::{ImageFacts, read_facts_and_key_bucket};
@@ -146,13 +145,16 @@ pub fn examine_stream(
     let meta_checker = MetaBucketChecker { facts: &metadata.facts, manifest };
     let budget = ScanBudget { answers: Outline::RESULT_BUDGET_BYTES, ..budget };
     let check = SemanticCheck::new(&db, &metadata, &meta_checker, budget);
-    let checker = check.record_checker(true);
-    let mut cache = StatsNameCaches::default();
-    let summarize = move |page, node: &Node<'_>| {
-        let (leaf, _) = checker.visit_leaf(&mut cache, page, node);
-        leaf.record_findings.is_empty().then_some(leaf.summary)
+    let new_summarizer = |_| -> Box<Summarize<'_, KeyRecordFacts>> {
+        let checker = check.record_checker(true);
+        let mut cache = StatsNameCaches::default();
+        Box::new(move |page, node| {
+            let (leaf, _) = checker.visit_leaf(&mut cache, page, node);
+            leaf.record_findings.is_empty().then_some(leaf.summary)
+        })
     };
-    let mut summarizer = LeafSummarySink::new(summarize, budget.table / 2, scratch_dir);
+    let summarizers = (0..budget.workers.max(1)).map(new_summarizer);
+    let mut summarizer = LeafSummarySink::new(summarizers, budget.table / 2, scratch_dir);
     let content = file::check_content_chunks(chunks, expected, &mut summarizer, progress)?;
 
     let examined = summarizer.finish().and_then(|(outline, summaries)| {

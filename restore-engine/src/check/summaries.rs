@@ -4,7 +4,10 @@
 //! the leaves that are in use and their order.
 
 use std::marker::PhantomData;
+use std::ops::Range;
 use std::path::Path;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use prost::encoding::encode_varint;
 
@@ -27,6 +30,11 @@ const MAX_SUMMARY_MEMORY_BYTES: usize = 140 << 20;
 const SCRATCH_READ_AHEAD_BYTES: u64 = 2 << 10;
 /// The maximum size of the varint that precedes each summary and holds its length.
 const MAX_LENGTH_PREFIX_BYTES: u64 = 5;
+
+/// The average record size up to which copying a leaf costs far less than summarizing it.
+const DENSE_RECORD_BYTES: u64 = 512;
+/// The size of the leaves that threads share at once. Less would not repay the start of a thread.
+const DENSE_BATCH_BYTES: usize = 4 << 20;
 
 /// The encoded summaries of the leaves that have no findings, each prefixed with its length.
 pub(crate) struct LeafSummaries<F> {
@@ -55,45 +63,15 @@ impl<F: AnalyzerFields> LeafSummaries<F> {
         }
     }
 
-    /// Stores the summary of a leaf. Returns `None` if the leaf has an error or cannot be
-    /// represented exactly.
-    fn insert(
-        &mut self,
-        page: u64,
-        leaf: &LeafRecordSummary<F>,
-        buffer: &mut Vec<u8>,
-    ) -> Option<()> {
-        let offset = self.spilled_bytes + self.unspilled_summaries.len() as u64;
-        let index_entry = (page.try_into().ok()?, offset.try_into().ok()?);
-        let is_exact = leaf.records.iter().all(|row| row.sub_revision < u32::MAX);
-        if leaf.error.is_some() || !is_exact {
-            return None;
+    /// Takes over the summaries of `encoder`.
+    fn take_from(&mut self, encoder: &mut SummaryEncoder<'_, F>) {
+        let start = self.spilled_bytes + self.unspilled_summaries.len() as u64;
+        for (page, offset) in encoder.offsets.drain(..) {
+            if let Ok(offset) = u32::try_from(start + offset as u64) {
+                self.offsets.push((page, offset));
+            }
         }
-
-        buffer.clear();
-        let header = [
-            leaf.checksum.crc().into(),
-            leaf.checksum.len(),
-            leaf.compacted_record_count.into(),
-            leaf.has_records_past_bound.into(),
-            leaf.records.len() as u64,
-        ];
-        header.into_iter().for_each(|number| encode_varint(number, buffer));
-
-        let mut previous_revision = 0;
-        for row in &leaf.records {
-            row.encode(std::mem::replace(&mut previous_revision, row.main_revision), buffer);
-        }
-
-        for (crc, len) in &leaf.partial_checksums {
-            buffer.extend(crc.to_le_bytes());
-            encode_varint((*len).into(), buffer);
-        }
-
-        self.offsets.push(index_entry);
-        encode_varint(buffer.len() as u64, &mut self.unspilled_summaries);
-        self.unspilled_summaries.extend_from_slice(buffer);
-        Some(())
+        self.unspilled_summaries.append(&mut encoder.summaries);
     }
 
     /// Moves the summaries from memory to the scratch file if they exceed the spill threshold.
@@ -168,37 +146,140 @@ impl<F: AnalyzerFields> LeafSummaries<F> {
 }
 
 /// A callback that returns the summary of a leaf, or `None` if the leaf must be read again later.
-type Summarize<'a, F> = dyn FnMut(u64, &Node<'_>) -> Option<LeafRecordSummary<F>> + 'a;
+pub(crate) type Summarize<'a, F> =
+    dyn FnMut(u64, &Node<'_>) -> Option<LeafRecordSummary<F>> + Send + 'a;
 
-/// A sink that builds the outline and the leaf summaries from a stream of database bytes.
-pub(crate) struct LeafSummarySink<'a, F> {
+/// Summarizes leaves on one thread.
+struct SummaryEncoder<'a, F> {
     summarize: Box<Summarize<'a, F>>,
-    outline: Outline,
-    summaries: LeafSummaries<F>,
+    /// The page number of each summary, and its offset in `summaries`.
+    offsets: Vec<(u32, usize)>,
+    summaries: Vec<u8>,
     buffer: Vec<u8>,
 }
 
+impl<F: AnalyzerFields> SummaryEncoder<'_, F> {
+    /// Adds the summary of a leaf, unless the leaf has an error or cannot be represented exactly.
+    fn add(&mut self, page: u64, node: &Node<'_>) {
+        let (Some(leaf), Ok(page)) = ((self.summarize)(page, node), u32::try_from(page)) else {
+            return;
+        };
+        let is_exact = leaf.records.iter().all(|row| row.sub_revision < u32::MAX);
+        if leaf.error.is_some() || !is_exact {
+            return;
+        }
+
+        let buffer = &mut self.buffer;
+        buffer.clear();
+        let header = [
+            leaf.checksum.crc().into(),
+            leaf.checksum.len(),
+            leaf.compacted_record_count.into(),
+            leaf.has_records_past_bound.into(),
+            leaf.records.len() as u64,
+        ];
+        header.into_iter().for_each(|number| encode_varint(number, buffer));
+
+        let mut previous_revision = 0;
+        for row in &leaf.records {
+            row.encode(std::mem::replace(&mut previous_revision, row.main_revision), buffer);
+        }
+
+        for (crc, len) in &leaf.partial_checksums {
+            buffer.extend(crc.to_le_bytes());
+            encode_varint((*len).into(), buffer);
+        }
+
+        self.offsets.push((page, self.summaries.len()));
+        encode_varint(buffer.len() as u64, &mut self.summaries);
+        self.summaries.extend_from_slice(buffer);
+    }
+}
+
+/// Copies of leaves with many small records, which are worth sharing between threads.
+#[derive(Default)]
+struct DenseLeaves {
+    /// The page number of each leaf, and its range in `bytes`.
+    ranges: Vec<(u64, Range<usize>)>,
+    bytes: Vec<u8>,
+}
+
+impl DenseLeaves {
+    fn push(&mut self, page: u64, node: &Node<'_>) {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(node.bytes());
+        self.ranges.push((page, start..self.bytes.len()));
+    }
+
+    /// Summarizes and removes the leaves, with one thread for each encoder.
+    fn summarize<F: AnalyzerFields>(&mut self, encoders: &mut [SummaryEncoder<'_, F>]) {
+        let next = AtomicUsize::new(0);
+        let work = |encoder: &mut SummaryEncoder<'_, F>| {
+            while let Some((page, range)) = self.ranges.get(next.fetch_add(1, Relaxed)) {
+                if let Some(Ok(node)) = self.bytes.get(range.clone()).map(Node::parse) {
+                    encoder.add(*page, &node);
+                }
+            }
+        };
+
+        let Some((own, others)) = encoders.split_first_mut() else { return };
+        std::thread::scope(|scope| {
+            if self.bytes.len() >= DENSE_BATCH_BYTES {
+                for encoder in others {
+                    scope.spawn(|| work(encoder));
+                }
+            }
+            work(own);
+        });
+        self.ranges.clear();
+        self.bytes.clear();
+    }
+}
+
+/// A sink that builds the outline and the leaf summaries from a stream of database bytes.
+pub(crate) struct LeafSummarySink<'a, F> {
+    encoders: Vec<SummaryEncoder<'a, F>>,
+    dense_leaves: DenseLeaves,
+    outline: Outline,
+    summaries: LeafSummaries<F>,
+}
+
 impl<'a, F: AnalyzerFields> LeafSummarySink<'a, F> {
-    /// Creates a summarizer that spills to a file in `scratch_dir` when the summaries exceed
-    /// `spill_threshold` bytes.
+    /// Creates a sink with one thread for each of the `summarizers`. It spills to a file in
+    /// `scratch_dir` when the summaries exceed `spill_threshold` bytes.
     pub(crate) fn new(
-        summarize: impl FnMut(u64, &Node<'_>) -> Option<LeafRecordSummary<F>> + 'a,
+        summarizers: impl Iterator<Item = Box<Summarize<'a, F>>>,
         spill_threshold: usize,
         scratch_dir: Option<&Path>,
     ) -> Self {
+        let new_encoder = |summarize| SummaryEncoder {
+            summarize,
+            offsets: Vec::new(),
+            summaries: Vec::new(),
+            buffer: Vec::new(),
+        };
         Self {
-            summarize: Box::new(summarize),
+            encoders: summarizers.map(new_encoder).collect(),
+            dense_leaves: DenseLeaves::default(),
             outline: Outline::default(),
             summaries: LeafSummaries::new(spill_threshold, scratch_dir),
-            buffer: Vec::new(),
         }
     }
 
     /// Returns the outline as a database together with the summaries, or `None` if they were
     /// abandoned.
     pub(crate) fn finish(mut self) -> Option<(Db<Outline>, LeafSummaries<F>)> {
+        self.dense_leaves.summarize(&mut self.encoders);
+        self.collect_summaries();
         self.summaries.offsets.sort_unstable();
         Some((self.outline.into_database()?, self.summaries))
+    }
+
+    fn collect_summaries(&mut self) {
+        for encoder in &mut self.encoders {
+            self.summaries.take_from(encoder);
+        }
+        self.summaries.spill_if_needed();
     }
 }
 
@@ -209,11 +290,18 @@ impl<F: AnalyzerFields> DatabaseSink for LeafSummarySink<'_, F> {
 
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.outline.push_pages(bytes, &mut |header, node| {
-            if let Some(leaf) = (self.summarize)(header.id, node) {
-                self.summaries.insert(header.id, &leaf, &mut self.buffer);
+            let is_dense = node.size() <= u64::from(node.count()) * DENSE_RECORD_BYTES;
+            if is_dense {
+                self.dense_leaves.push(header.id, node);
+            } else if let Some(encoder) = self.encoders.first_mut() {
+                encoder.add(header.id, node);
+            }
+
+            if self.dense_leaves.bytes.len() >= DENSE_BATCH_BYTES {
+                self.dense_leaves.summarize(&mut self.encoders);
             }
         });
-        self.summaries.spill_if_needed();
+        self.collect_summaries();
 
         let summary_bytes = self.summaries.unspilled_summaries.len()
             + size_of_val(self.summaries.offsets.as_slice());

@@ -2,12 +2,14 @@
 
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use etcdr_schemas::diagnose::wrap_in_io_error;
+use rustix::fs::Advice;
 
 pub use super::cipher::TemporaryKey;
 use super::durable::{MAX_WRITE_CALL_BYTES, open_temporary_file};
@@ -56,6 +58,12 @@ impl TemporaryFile {
     pub fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.file.read_exact_at(buf, offset)?;
         self.key.map_or(Ok(()), |key| key.apply(buf, offset))
+    }
+
+    /// Starts to load `len` bytes at `offset` into the page cache.
+    pub(super) fn read_ahead(&self, offset: u64, len: u64) {
+        // This is only a hint. A read reports any error.
+        let _ = rustix::fs::fadvise(&self.file, offset, NonZeroU64::new(len), Advice::WillNeed);
     }
 
     /// Frees the disk space of everything after the first `len` bytes.

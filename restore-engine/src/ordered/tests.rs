@@ -9,10 +9,11 @@ use etcdr_schemas::NoProgress;
 use proptest::prelude::*;
 
 use super::*;
-use crate::disk::local_copy::LocalCopy;
+use crate::disk::local_copy::{LocalCopy, ReplaySpace};
 use crate::disk::temporary::TemporaryKey;
 use crate::format::bolt::page::{BRANCH, ELEMENT, HEADER, Header};
 use crate::format::bolt::writer::Writer;
+use crate::scan::keys::KeyRecordSummary;
 
 const PAGE_SIZE: usize = 1024;
 const SMALL_LIMITS: SortLimits = SortLimits { region: 20_000, buffers: 40_000, write: (500, 3000) };
@@ -115,7 +116,7 @@ proptest! {
             output = output.encrypted(TemporaryKey::new([1; 32]));
         }
         let copy = has_copy.then(|| TemporaryFile::create(dir.path(), None).unwrap());
-        let source = LocalCopy::new(scatter(database(&sizes), seed), copy);
+        let source = LocalCopy::new(scatter(database(&sizes), seed), copy, 30_000);
         let db = Db::open(source).unwrap();
         let db = if has_dir { db.with_scratch_for(&output) } else { db };
         let mut indexed = IndexedDb::read(&db, Revision(up_to), &NoProgress).unwrap();
@@ -189,8 +190,8 @@ fn source_with_a_local_copy_is_read_once_and_not_sorted_in_a_file() {
     let dir = tempfile::tempdir().unwrap();
     let file = CountedFile(scatter(database(&[900; 3000]), 7), 0.into());
     let copy = TemporaryFile::create(dir.path(), None).unwrap();
-    let db =
-        Db::open(LocalCopy::new(&file, Some(copy))).unwrap().with_scratch_dir(Some(dir.path()));
+    let source = LocalCopy::new(&file, Some(copy), 100_000);
+    let db = Db::open(source).unwrap().with_scratch_dir(Some(dir.path()));
     file.1.store(0, Relaxed);
     let mut indexed = IndexedDb::read(&db, Revision(i64::MAX), &NoProgress).unwrap();
     indexed.limits = SMALL_LIMITS;
@@ -202,11 +203,35 @@ fn source_with_a_local_copy_is_read_once_and_not_sorted_in_a_file() {
 }
 
 #[test]
+fn leaves_that_threads_share_all_get_their_own_summary() {
+    // This is two full batches of small records and a partial one, with large records in between.
+    let sizes: Vec<_> = (0..100_000).map(|it| if it % 1000 == 0 { 3000 } else { 60 }).collect();
+    let file = CountedFile(database(&sizes), 0.into());
+    let db = Db::open(&file).unwrap();
+    let expected: Vec<_> = walk_tree(&db).into_iter().map(|(_, row, _)| row).collect();
+    let indexed = IndexedDb::read(&db, Revision(i64::MAX), &NoProgress).unwrap();
+    file.1.store(0, Relaxed);
+
+    let mut summarized = Vec::new();
+    let mut add = |leaves: &[(u64, LeafRecordSummary<()>)]| {
+        for (_, leaf) in leaves {
+            summarized.extend(leaf.records.iter().map(KeyRecordSummary::row_key));
+        }
+        Ok(())
+    };
+    indexed.visit_summaries(&mut add).unwrap();
+
+    assert!(summarized == expected);
+    assert_eq!(file.1.load(Relaxed), 0, "a leaf without a summary was read again");
+}
+
+#[test]
 fn no_copy_is_made_beside_an_encrypted_output_or_without_room() {
     // `/tmp` may be in memory, where no copy is made either.
     let dir = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let output = crate::outfile::OutFile::create(&dir.path().join("out")).unwrap();
-    assert!(!LocalCopy::beside(&output, vec![0], u64::MAX).has_file());
+    let space = |reserved| ReplaySpace { reserved, saved: 0 };
+    assert!(!LocalCopy::beside(&output, vec![0], space(u64::MAX)).has_file());
     let output = output.encrypted(TemporaryKey::new([1; 32]));
-    assert!(!LocalCopy::beside(&output, vec![0], 0).has_file());
+    assert!(!LocalCopy::beside(&output, vec![0], space(0)).has_file());
 }

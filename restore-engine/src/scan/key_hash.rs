@@ -163,7 +163,7 @@ impl<A: KeyHistoryAnalyzer> MultiPassHashKv<A> {
         self.is_first_pass = false;
         self.final_record = self.final_record.or(self.last_record_in_pass.take());
         self.last_record_in_pass = None;
-        self.key_tracker.end_pass()
+        self.key_tracker.end_pass(self.workers)
     }
 
     /// Returns the last record seen so far in the current pass.

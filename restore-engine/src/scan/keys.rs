@@ -3,12 +3,13 @@
 //! A table maps the fingerprint of each key to its last record. The table has 64 shards, so that
 //! threads can share the work; each record belongs to exactly one shard. When a shard is full, it
 //! spills further records to a scratch file. The spilled records are processed at the end of the
-//! pass, one shard at a time. Without a scratch file, a full shard keeps half of its keys and
+//! pass, two shards at a time. Without a scratch file, a full shard keeps half of its keys and
 //! defers the other half to another pass. In addition to the table, a scan needs one bit per
 //! record.
 
 use std::io;
 use std::path::Path;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -28,9 +29,11 @@ const MIN_PARALLEL_RECORDS: usize = 4096;
 /// The number of keys at which a shard starts to spill to the scratch file, even if its capacity is
 /// higher. Across all shards, this is 900,000 keys and 37 MiB.
 const SPILL_THRESHOLD_KEYS: usize = (1 << 14) / 8 * 7 - 1;
-/// The factor by which a shard's capacity grows while it processes its backlog, which only one
-/// shard does at a time. Across all shards, this allows 29 million keys.
+/// The factor by which a shard's capacity grows while it processes its backlog, which only
+/// [`MAX_DRAINING_SHARDS`] do at a time. Across all shards, this allows 29 million keys.
 const SPILL_DRAIN_CAPACITY_FACTOR: usize = 32;
+/// The number of shards that process their backlog at the same time, each in up to 19 MiB.
+const MAX_DRAINING_SHARDS: usize = 2;
 /// The size at which a shard writes its buffered records to the scratch file.
 const SPILL_BLOCK_BYTES: usize = 32 << 10;
 
@@ -206,10 +209,9 @@ impl<A: KeyHistoryAnalyzer> LastRecordTracker<A> {
             live_record_bitmap: &self.live_record_bitmap,
             spill_file: &self.spill_file,
         };
-        let threads =
-            if row_count < MIN_PARALLEL_RECORDS { 1 } else { workers.clamp(1, KEY_SHARD_COUNT) };
+        let threads = thread_count(row_count, workers);
         let shards_per_thread = KEY_SHARD_COUNT.div_ceil(threads);
-        let groups = std::sync::Mutex::new(self.shards.chunks_mut(shards_per_thread).enumerate());
+        let groups = Mutex::new(self.shards.chunks_mut(shards_per_thread).enumerate());
         let process_group = || {
             let group = groups.lock().ok().and_then(|mut groups| groups.next());
             let Some((group_index, shards)) = group else { return Ok(Vec::<()>::new()) };
@@ -221,8 +223,8 @@ impl<A: KeyHistoryAnalyzer> LastRecordTracker<A> {
     }
 
     /// Ends a pass over all records. Returns `true` if another pass is needed.
-    pub(crate) fn end_pass(&mut self) -> Result<bool> {
-        self.next_record_index = 0;
+    pub(crate) fn end_pass(&mut self, workers: usize) -> Result<bool> {
+        let row_count = std::mem::take(&mut self.next_record_index) as usize;
         let context = ShardContext {
             analyzer: &self.analyzer,
             live_record_limits: self.live_record_limits,
@@ -233,15 +235,19 @@ impl<A: KeyHistoryAnalyzer> LastRecordTracker<A> {
             spill_file: &self.spill_file,
         };
 
-        let mut needs_another_pass = false;
-        for shard in &mut self.shards {
-            shard.drain_spilled_records(&context)?;
-            shard.end_pass(&self.analyzer, self.live_record_limits, &self.live_record_bitmap);
-            needs_another_pass |= shard.current_partition.is_some();
-        }
+        let shards = Mutex::new(self.shards.iter_mut());
+        let next_shard = || shards.lock().ok()?.next();
+        let end_shards = || {
+            while let Some(shard) = next_shard() {
+                shard.drain_spilled_records(&context)?;
+                shard.end_pass(&self.analyzer, self.live_record_limits, &self.live_record_bitmap);
+            }
+            Ok(Vec::<()>::new())
+        };
+        run_on_threads(thread_count(row_count, workers.min(MAX_DRAINING_SHARDS)), &end_shards)?;
 
         self.spill_file.clear();
-        Ok(needs_another_pass)
+        Ok(self.shards.iter().any(|shard| shard.current_partition.is_some()))
     }
 
     /// Returns the number of keys whose newest record is not a tombstone.
@@ -265,6 +271,10 @@ impl<A: KeyHistoryAnalyzer> LastRecordTracker<A> {
         }
         total
     }
+}
+
+fn thread_count(row_count: usize, workers: usize) -> usize {
+    if row_count < MIN_PARALLEL_RECORDS { 1 } else { workers.clamp(1, KEY_SHARD_COUNT) }
 }
 
 /// Returns the word of a bitmap that contains bit `index`, and the mask of that bit.
@@ -571,7 +581,7 @@ mod tests {
             );
 
             let mut passes = 0;
-            while passes == 0 || keys.end_pass().unwrap() {
+            while passes == 0 || keys.end_pass(2).unwrap() {
                 keys.add_records(&[&rows], 2).unwrap();
                 passes += 1;
             }
@@ -619,7 +629,7 @@ mod tests {
                     keys.add_records(lists, workers).unwrap();
                 }
                 passes += 1;
-                if !keys.end_pass().unwrap() {
+                if !keys.end_pass(workers).unwrap() {
                     break;
                 }
             }

@@ -146,6 +146,13 @@ pub(crate) fn looks_like_key_bucket_leaf(header: &Header, page: &[u8]) -> bool {
     starts_with_revision(header, page, LEAF)
 }
 
+/// Returns the first key of the page at the start of `bytes`, if it looks like such a leaf.
+pub(crate) fn first_revision_of_leaf(bytes: &[u8]) -> Option<RowKey> {
+    Header::parse(bytes).filter(|header| looks_like_key_bucket_leaf(header, bytes))?;
+    let key = bytes.get(HEADER..)?.get(u32_at(bytes, HEADER + 4)? as usize..)?;
+    RowKey::parse(key.get(..RowKey::LEN)?)
+}
+
 /// Returns `true` if the page is of the given kind, and its first key has the length of a revision.
 fn starts_with_revision(header: &Header, page: &[u8], kind: u16) -> bool {
     let key_size_offset = if kind == LEAF { HEADER + 8 } else { HEADER + 4 };

@@ -5,8 +5,8 @@
 //! databases, and is not used on tmpfs. Without it, each pass downloads the data again:
 //!
 //! - The restore of a snapshot makes one pass, and reads a few chunks again.
-//! - Building a point in time takes two, unless the snapshot fits in memory. The HashKV check of
-//!   the change archive always downloads twice, because it uses no cache.
+//! - Building a point in time takes two, unless it keeps a copy of the snapshot. The HashKV check
+//!   of the change archive always downloads twice, because it uses no cache.
 //! - Thousands of leases add up to two passes to a `semantic` check, a drill and `inspect`.
 //! - `inspect`, a search that selects most keys, and a point in time whose index exceeds its memory
 //!   limit add about one pass for each gigabyte.

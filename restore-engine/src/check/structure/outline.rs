@@ -60,8 +60,8 @@ pub struct Outline {
 
 impl Outline {
     /// The memory budget for the results of one page request. It is small, because reading the
-    /// pages of an outline is cheap.
-    pub(crate) const RESULT_BUDGET_BYTES: usize = 1 << 20;
+    /// pages of an outline is cheap, but has enough work for several threads.
+    pub(crate) const RESULT_BUDGET_BYTES: usize = 6 << 20;
 
     /// Runs the `structure` level on the outline. Returns `None` unless the outline shows that the
     /// database is intact.

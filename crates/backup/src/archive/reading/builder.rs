@@ -12,7 +12,7 @@ use etcdr_repository::{
 use etcdr_restore_engine::bolt::Db;
 use etcdr_restore_engine::facts::{ImageFacts, facts};
 use etcdr_restore_engine::local::LocalFile;
-use etcdr_restore_engine::local_copy::LocalCopy;
+use etcdr_restore_engine::local_copy::{LocalCopy, ReplaySpace};
 use etcdr_restore_engine::mvcc::{RowKey, TakeRow};
 use etcdr_restore_engine::outfile::OutFile;
 use etcdr_restore_engine::replay::{
@@ -52,6 +52,8 @@ const MAX_LEASES_PER_NOTICE: usize = 5;
 struct ArchiveReplayInput {
     snapshot_data: SealedImage,
     base_snapshot: Arc<RandomImage>,
+    /// The disk space that a sort of the snapshot takes: its stored data, and its pages in use.
+    sort_bytes: u64,
     changes: ArchivedChanges,
     /// The snapshot's checksum and the timeline ID. Together with the revision, they identify the
     /// database contents.
@@ -113,12 +115,18 @@ impl Finder<'_> {
         let needs_summary = self.summarizes_records;
 
         let work = move || {
-            let ArchiveReplayInput { snapshot_data, base_snapshot, mut changes, source_identity } =
-                input;
+            let ArchiveReplayInput {
+                snapshot_data,
+                base_snapshot,
+                sort_bytes,
+                mut changes,
+                source_identity,
+            } = input;
             let changed_bytes = changes.segments.record_bytes().unwrap_or_default();
             let database_bytes = base_snapshot.size().saturating_add(changed_bytes);
             let reserved = database_bytes.saturating_mul(DATABASES_PER_RESTORE);
-            let base = LocalCopy::beside(&file, &*base_snapshot, reserved);
+            let space = ReplaySpace { reserved, saved: sort_bytes };
+            let base = LocalCopy::beside(&file, &*base_snapshot, space);
             if base.has_file() {
                 snapshot_data.expect_single_pass();
             }
@@ -135,7 +143,12 @@ impl Finder<'_> {
             let proven = changes.require_reported_hash(hash, reported)?;
 
             let content = format!("{source_identity} {} {:?}", target.at, target.compacted);
-            file.end_write_behind()?;
+            drop(first);
+            // Freeing the copy takes about as long as the sync. The restore then needs its space.
+            std::thread::scope(|scope| {
+                scope.spawn(move || drop(db));
+                file.end_write_behind()
+            })?;
             let size = file.current_path().metadata()?.len();
 
             Ok(WrittenPoint {
@@ -225,8 +238,10 @@ impl Finder<'_> {
         segments.base_snapshot = Some(Arc::clone(&base_snapshot));
         let hashes = point.segments.iter().filter_map(|(_, header)| header.hash_kv.clone());
         let reported_kv_hashes = snapshot_hash_kv(&manifest).into_iter().chain(hashes).collect();
+        let used_bytes = manifest.db_size_in_use.unwrap_or(manifest.db_size);
         Ok(ArchiveReplayInput {
             base_snapshot,
+            sort_bytes: manifest.image.stored_size.saturating_add(used_bytes),
             changes: ArchivedChanges { segments, reported_kv_hashes, revision: point.revision },
             source_identity: format!("{} {}", image.sha256().await?, point.timeline),
             snapshot_data: image,
