@@ -4,7 +4,6 @@ mod cipher;
 pub mod durable;
 pub(crate) mod flocks;
 pub mod local;
-pub mod local_copy;
 pub mod outfile;
 pub(crate) mod pipe;
 pub(crate) mod scratch;

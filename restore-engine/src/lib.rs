@@ -12,8 +12,8 @@
 //! The modules form layers. Each module uses only the modules listed before it.
 //!
 //! - [`memory`]: the memory that is left for the page cache.
-//! - [`durable`], [`local`], [`local_copy`], [`outfile`], [`temporary`]: the local file system. All
-//!   changes go through [`durable::Disk`], which tests can stop at any step.
+//! - [`durable`], [`local`], [`outfile`], [`temporary`]: the local file system. All changes go
+//!   through [`durable::Disk`], which tests can stop at any step.
 //! - File formats, one per module: [`bolt`] (pages, trees, writing, patching), [`mvcc`] (records of
 //!   the `key` bucket), [`buckets`], [`facts`] (the revision, compaction state and raft position of
 //!   a database), [`membership`], [`schema`] (data of an untested version), [`wal`], [`snap`].
@@ -23,7 +23,8 @@
 //!   revision in a fixed amount of memory.
 //! - [`check`]: verifies snapshot data or a data directory (at the levels `content`, `structure`
 //!   and `semantic`), and summarizes its contents (`inspect`).
-//! - `ordered`: the records in revision order, from two passes in file order.
+//! - `ordered`: the records in revision order, from two passes in file order. With a
+//!   [`local_copy`], the second pass needs no sort.
 //! - [`replay`]: builds the database at a given revision from a snapshot and the archived changes
 //!   that followed it ([`segment`]).
 //! - [`salvage`]: applies a member's WAL to a database, and recovers the readable records of a
@@ -109,6 +110,7 @@ mod format;
 pub mod index;
 pub mod kubernetes;
 pub mod lineage;
+pub mod local_copy;
 pub mod memory;
 mod ordered;
 pub mod plan;
@@ -122,6 +124,6 @@ pub use check::status::{Status, status};
 pub use check::{inspect, semantic, status};
 pub use disk::flocks::LockHolder;
 pub use disk::pipe::{BackgroundWriter, write_in_background};
-pub use disk::{durable, local, local_copy, outfile, temporary};
+pub use disk::{durable, local, outfile, temporary};
 pub use error::{Error, Obstacle, Result};
 pub use format::{bolt, buckets, facts, membership, mvcc, schema, segment, snap, wal};

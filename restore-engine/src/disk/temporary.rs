@@ -61,7 +61,7 @@ impl TemporaryFile {
     }
 
     /// Starts to load `len` bytes at `offset` into the page cache.
-    pub(super) fn read_ahead(&self, offset: u64, len: u64) {
+    pub(crate) fn read_ahead(&self, offset: u64, len: u64) {
         // This is only a hint. A read reports any error.
         let _ = rustix::fs::fadvise(&self.file, offset, NonZeroU64::new(len), Advice::WillNeed);
     }

@@ -9,10 +9,10 @@ use etcdr_schemas::NoProgress;
 use proptest::prelude::*;
 
 use super::*;
-use crate::disk::local_copy::{LocalCopy, ReplaySpace};
 use crate::disk::temporary::TemporaryKey;
 use crate::format::bolt::page::{BRANCH, ELEMENT, HEADER, Header};
 use crate::format::bolt::writer::Writer;
+use crate::local_copy::{LocalCopy, ReplaySpace};
 use crate::scan::keys::KeyRecordSummary;
 
 const PAGE_SIZE: usize = 1024;

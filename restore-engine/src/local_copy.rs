@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use etcdr_schemas::ReadAt;
 use etcdr_schemas::io::Chunks;
 
-use super::outfile::OutFile;
-use super::temporary::TemporaryFile;
+use crate::disk::outfile::OutFile;
+use crate::disk::temporary::TemporaryFile;
 use crate::format::mvcc::RowKey;
 use crate::memory;
 use crate::stream::leaves::first_revision_of_leaf;
